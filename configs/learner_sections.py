@@ -351,6 +351,11 @@ class LearnerSection(Section):
         return 0 if is_alone else self.zero_stage
 
     @property
+    def skips_reduction(self) -> bool:
+        """Whether ZeRO-2 runs on a single rank without offloading, so that there are no gradients to sum."""
+        return (self.num_ranks, self.stage, self.offload) == (1, 2, "none")
+
+    @property
     def old_source(self) -> Literal["current", "rollout", "recompute"]:
         """Where the old log-probabilities in the policy ratio come from.
 

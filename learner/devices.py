@@ -1,16 +1,18 @@
-"""The differences between CPUs and GPUs in the learner. All other learner code is shared, so CPU tests cover it."""
+"""The learner's tuning parameters, allocator settings and available kernels on CPUs and on GPUs."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, MutableMapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from quorum.host.gpu_environment import ALLOCATOR_VARIABLES, EXPANDABLE_SEGMENTS, drop_expandable_segments
 from quorum.host.machine import memory_bytes, trim_heap
 
 if TYPE_CHECKING:
     import torch
+    from numpy.typing import NDArray
     from torch import Tensor, nn
 
 
@@ -57,8 +59,6 @@ DEVICES = {
     "cuda": Device("nccl", True, True, sys.maxsize, sys.maxsize, 1 << 28, 1 << 25, 1024),
 }
 
-ALLOCATOR = {"PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"}
-"""The environment variables that configure torch's CUDA allocator."""
 EXACT_PINNED = "pinned_max_round_threshold_mb:1"
 """The allocator option that stops torch from rounding pinned host allocations up to a power of two."""
 KERNEL_CACHES = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "256", "LRU_CACHE_CAPACITY": "256"}
@@ -80,21 +80,28 @@ USABLE_SPARE_SHARE = 0.75
 """The fraction of a GPU's spare memory that activations may fill. The rest is slack for errors of the estimate."""
 
 
-def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> dict[str, str]:
-    """Return the environment variables that reduce memory fragmentation in a learner rank.
+def configure_allocator(device: str, environ: MutableMapping[str, str], *, is_shared: bool) -> None:
+    """Set the environment variables that reduce memory fragmentation in a learner rank, unless the user has set them.
 
     On a CPU, they limit the kernel caches. On a GPU, they enable the `expandable_segments` option of torch's allocator.
-    Anything that `environ` already configures is left out.
 
-    Pass `is_shared=True` if a sampler uses the same GPU. That option then stays off, because the sampler must be able
-    to read the learner's memory through CUDA IPC.
+    Pass `is_shared=True` if a sampler uses the same GPU. That option is then off even if the user has set it.
     """
     if device == "cpu":
-        return {name: value for name, value in KERNEL_CACHES.items() if name not in environ}
-    if ALLOCATOR & environ.keys():
-        return {}
-    options = [EXACT_PINNED] if is_shared else ["expandable_segments:True", EXACT_PINNED]
-    return {"PYTORCH_CUDA_ALLOC_CONF": ",".join(options)}
+        for name, value in KERNEL_CACHES.items():
+            environ.setdefault(name, value)
+        return
+    if is_shared:
+        drop_expandable_segments(environ)
+    if environ.keys().isdisjoint(ALLOCATOR_VARIABLES):
+        environ[ALLOCATOR_VARIABLES[0]] = EXACT_PINNED if is_shared else f"{EXPANDABLE_SEGMENTS}:True,{EXACT_PINNED}"
+
+
+def to_device(array: NDArray[Any], device: torch.device) -> Tensor:
+    """Copy `array` to `device` without waiting for the queued kernels, so that the host stays ahead of a GPU."""
+    import torch
+
+    return torch.from_numpy(array).to(device, non_blocking=True)
 
 
 def make_deterministic(device: str) -> None:
@@ -158,6 +165,7 @@ def free_bytes(device: str) -> int | None:
 VARLEN_ATTENTION = "torch's variable-length attention"
 FLOAT32_LOGITS = "the float32 output layer"
 LIGER = "Liger's layers"
+COMPILED_LAYERS = "the compiled decoder layers"
 COMPILED_HEAD = "the compiled log-probability kernel"
 FLASH_ATTENTION = "FlashAttention 4"
 DELTA_RULE = "the delta rule of flash-linear-attention"

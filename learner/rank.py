@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, WeightSyncError
+from quorum.host.gpu_environment import use_assigned_gpus
 from quorum.host.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
@@ -39,7 +40,7 @@ from .checkpoint import (
     verify_share,
     weight_write_errors,
 )
-from .devices import DEVICES, allocator, free_bytes, make_deterministic, trim_heap_if_short
+from .devices import DEVICES, configure_allocator, free_bytes, make_deterministic, trim_heap_if_short
 from .handoff import CommonPlan, OwnPlan, fetch_groups
 from .micro_batches import micro_batch_tokens
 from .sync.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
@@ -66,6 +67,11 @@ class RankSettings:
     device: str
     keeps_average: bool = False
     """Whether to keep a moving average of the policy even if the KL penalty does not need it."""
+    gpu_share: float | None = None
+    """The fraction of the GPU that the rank may allocate beside an engine that stays awake. None sets no limit.
+
+    Without the limit, torch's cache of freed memory could grow into the memory that the engine needs later.
+    """
 
     @property
     def world_size(self) -> int:
@@ -140,7 +146,8 @@ class Rank:
             **FRESH_MEMORY,
         )
         enable_thread_spinning(os.environ)
-        os.environ.update(allocator(settings.device, os.environ, is_shared=settings.config.cluster.colocate))
+        use_assigned_gpus(os.environ)
+        configure_allocator(settings.device, os.environ, is_shared=settings.config.cluster.colocate)
         if settings.on_loopback:
             os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         elif interface := interface_of(self.host()):  # By default, Gloo would resolve the host name instead.
@@ -230,6 +237,8 @@ class Rank:
         torch.set_num_threads(config.cluster.cpus_per_rank)
         torch.manual_seed(config.run.seed)
         make_deterministic(settings.device)
+        if settings.gpu_share is not None:
+            torch.cuda.set_per_process_memory_fraction(settings.gpu_share)
         report("rendezvous")
         patience = timedelta(seconds=config.deadlines.start_seconds)
         if settings.rank > 0:
@@ -388,8 +397,9 @@ class Rank:
             return score_text(self._models, prompt, self._text_tokens, context_length, config.rollout.dtype)
 
     def _empty_cache_if_colocated(self) -> None:
-        """If a sampler shares this rank's GPU, release torch's cached GPU memory so that the sampler can use it."""
-        if self.settings.device == "cuda" and self.settings.config.cluster.colocate:
+        """Release torch's cached GPU memory if a sampler on this rank's GPU needs it."""
+        settings = self.settings
+        if settings.device == "cuda" and settings.config.cluster.colocate and settings.gpu_share is None:
             self.release_gpu_memory(offload=False)
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:

@@ -107,6 +107,7 @@ class LearnerRanks:
         config: RunConfig,
         *,
         device: str = "cpu",
+        gpu_share: float | None = None,
         actor_options: Sequence[Mapping[str, Any]] | None = None,
         namespace: str | None = None,
         keeps_average: bool = False,
@@ -117,6 +118,7 @@ class LearnerRanks:
         Args:
             config: the run's effective configuration.
             device: "cpu" or "cuda".
+            gpu_share: see `RankSettings.gpu_share`.
             actor_options: Ray resources and placement for each rank. None requests `cpus_per_rank` CPUs for each.
             namespace: the Ray namespace in which ranks are named "learner-rank-N". None leaves them unnamed.
             keeps_average: whether to keep a moving average of the policy that can be sent to samplers.
@@ -135,9 +137,8 @@ class LearnerRanks:
         actors = []
         for rank, given in enumerate(options):
             names = {"name": f"learner-rank-{rank}", "namespace": namespace} if namespace else {}
-            actors.append(
-                actor_class.options(**names, **given).remote(RankSettings(config, rank, device, keeps_average))
-            )
+            settings = RankSettings(config, rank, device, keeps_average, gpu_share)
+            actors.append(actor_class.options(**names, **given).remote(settings))
         group = cls(config, actors, device)
         try:
             group._bring_up(options, wait_for_devices)

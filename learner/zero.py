@@ -64,7 +64,7 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
         "bf16": {"enabled": low_precision},
         "zero_optimization": {
             "stage": section.stage,
-            "overlap_comm": DEVICES[device].has_streams,
+            "overlap_comm": DEVICES[device].has_streams and not section.skips_reduction,
             "contiguous_gradients": True,
         },
         "optimizer": {
@@ -85,7 +85,7 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
         # ZeRO-3 would keep some models' routers in float32, unlike the other stages and earlier checkpoints.
         config["data_types"] = {"grad_accum_dtype": "fp32", "keep_in_fp32_modules": []}
         config["communication_data_type"] = "fp32"  # Reducing in bfloat16 would round away part of the gradient.
-        if device == "cpu" and (section.num_ranks, section.stage, section.offload) == (1, 2, "none"):
+        if section.skips_reduction:
             # One rank has nothing to sum. These options avoid four copies of the gradient per micro-batch.
             config["communication_data_type"] = "bf16"
             config["zero_optimization"]["reduce_scatter"] = False

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from quorum.configs.load import import_plugins
@@ -31,6 +32,7 @@ from quorum.errors import (
     first_line,
 )
 from quorum.host.device_failures import classify
+from quorum.host.gpu_environment import VISIBLE_GPUS, assigned_gpus, drop_expandable_segments, use_assigned_gpus
 from quorum.host.machine import count_reads, gc_paused
 from quorum.sync.messages import ScoredText, TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
@@ -66,7 +68,6 @@ _ABANDON_SECONDS = 15.0
 _GPUS_SECONDS = 120.0
 # The longest that one call of `next_messages` waits.
 _MESSAGE_SECONDS = 3600.0
-_VISIBLE = "CUDA_VISIBLE_DEVICES"
 START_PROBE = "start_probe"
 
 
@@ -103,11 +104,13 @@ class Sampler:
         settings, began, pid, node_id = self._settings, time.perf_counter(), os.getpid(), _node_id()
         loop, notify = asyncio.get_running_loop(), self._has_messages.set
         self._log = WorkerLog("quorum.rollout", lambda: loop.is_closed() or loop.call_soon_threadsafe(notify))
+        use_assigned_gpus(os.environ)
+        if len(settings.gpu_bundles) > 1:
+            os.environ[VISIBLE_GPUS] = ",".join(await gpus_of(settings.gpu_bundles))
+        drop_expandable_segments(os.environ)
         import_plugins(settings.plugins)
         entry = ENGINES[settings.engine]
         engine: Engine = entry.target(settings, entry.options(**settings.engine_options))
-        if len(settings.gpu_bundles) > 1:
-            os.environ[_VISIBLE] = ",".join(await gpus_of(settings.gpu_bundles))
         watched = [settings.driver[1]] if settings.driver is not None and settings.driver[0] == node_id else []
         folder = tempfile.mkdtemp(prefix="quorum-sampler-")
         self._watchdog = watchdog.start(self._mark, *watched, folder=folder)
@@ -485,20 +488,21 @@ async def gpus_of(bundles: Sequence[int]) -> list[str]:
     """Return the CUDA device IDs of the GPUs that a colocated sampler shares with learner ranks.
 
     `bundles` lists the Ray placement group bundles that hold those GPUs. The sampler runs in the first bundle, and Ray
-    lets it see only that bundle's GPU. This function therefore runs a short Ray task in each other bundle, and the task
-    reports which GPU it sees. Each task requests half a GPU, which is the half that the learner rank leaves free.
+    gives it only that bundle's GPU. This function therefore runs a short Ray task in each other bundle, and the task
+    reports which GPU it got. Each task requests half a GPU, which is the half that the learner rank leaves free.
     """
     import ray
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
     group = ray.util.get_current_placement_group()
-    task = ray.remote(num_cpus=0, num_gpus=0.5)(lambda: os.environ[_VISIBLE])
+    task = ray.remote(num_cpus=0, num_gpus=0.5)(assigned_gpus)
     others = [
         task.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=index))
         for index in bundles[1:]
     ]
     async with asyncio.timeout(_GPUS_SECONDS):
-        return [os.environ[_VISIBLE], *await asyncio.gather(*(one.remote() for one in others))]
+        by_bundle = await asyncio.gather(*(one.remote() for one in others))
+    return [*assigned_gpus(), *chain.from_iterable(by_bundle)]
 
 
 def _node_id() -> str:

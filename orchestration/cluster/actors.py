@@ -1,6 +1,6 @@
 """Starts and stops the Ray actors of a run: samplers, learner ranks and voting workers.
 
-The actors start in parallel. Learner ranks that share GPUs with samplers load their model once those samplers sleep.
+The actors start in parallel. Learner ranks that need the GPU memory of samplers load their model once those sleep.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class RunActors:
                 times.mark(NODES)
             places, began = _reserve(config, plan, cluster, teacher, times), time.monotonic()
             keeps_average = teacher is not None and teacher.is_average
-            start_learner = partial(_start_learner, plan.device, places.ranks, keeps_average)
+            start_learner = partial(_start_learner, plan, places.ranks, keeps_average)
             if plan.samplers:
                 version = request.initial_version
                 if version is None:
@@ -136,10 +136,8 @@ class RunActors:
                 parts["teachers"] = executor.submit(start_pool, fleet, count, min_samplers=1)
             parts["voting"] = executor.submit(_start_voting, config, plan, request.namespace)
             if plan.num_ranks:
-                # vLLM measures the GPU's free memory while it starts, so colocated ranks load afterwards.
-                before = parts.get("samplers") if plan.colocate else None
-                asleep = partial(_wait_until_asleep, before, _start_timeout(request))
-                first_start = partial(start_learner, config, request.namespace, request.checkpoint, asleep)
+                wait_for_gpus = partial(_wait_for_gpus, plan, parts.get("samplers"), _start_timeout(request))
+                first_start = partial(start_learner, config, request.namespace, request.checkpoint, wait_for_gpus)
                 parts["learner"] = executor.submit(_learner_or_failure, first_start, cluster)
             for name, future in parts.items():
                 future.add_done_callback(partial(_record_seconds, times.parts, name, began))
@@ -316,14 +314,21 @@ def _start_voting(config: RunConfig, plan: ResourcePlan, namespace: str) -> Voti
     )
 
 
-def _wait_until_asleep(colocated: Future[SamplerPool] | None, seconds: float) -> None:
-    """If samplers share the learner's GPUs, wait for them to start and put them to sleep."""
-    if colocated is not None:
-        colocated.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep_after_start()
+def _wait_for_gpus(plan: ResourcePlan, samplers: Future[SamplerPool] | None, seconds: float) -> None:
+    """Wait until the ranks may use the GPUs that they share with the starting `samplers`.
+
+    Without a given cache size, vLLM measures the GPU's free memory while it starts. A loading rank would disturb that.
+    """
+    if samplers is None or not plan.colocate:
+        return
+    if plan.engines_sleep:
+        samplers.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep_after_start()
+    elif plan.samplers[0].kv_cache_bytes is None:
+        samplers.result(timeout=seconds + OWN_DEADLINE_MARGIN)
 
 
 def _start_learner(
-    device: str,
+    plan: ResourcePlan,
     options: list[dict[str, Any]],
     keeps_average: bool,
     config: RunConfig,
@@ -333,7 +338,8 @@ def _start_learner(
 ) -> LearnerRanks:
     learner = LearnerRanks.start(
         config,
-        device=device,
+        device=plan.device,
+        gpu_share=plan.rank_gpu_share,
         actor_options=options,
         namespace=namespace,
         keeps_average=keeps_average,

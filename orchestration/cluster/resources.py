@@ -101,6 +101,8 @@ class ResourcePlan:
     """Number of GPUs to declare to Ray if the run starts its own local Ray instance."""
     offloads_learner: bool = True
     """Whether colocated ranks move their optimizer state to host memory while the samplers generate."""
+    rank_gpu_share: float | None = None
+    """The fraction of its GPU that a rank may allocate, if a colocated engine stays awake. Otherwise None."""
     sequence_parallel_size: int = 1
     """Number of consecutive ranks in a sequence-parallel group, which must stay on one node."""
     selectors: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
@@ -121,6 +123,11 @@ class ResourcePlan:
         `kind` is "sampler", "teacher", "rank", "voter" (a voting worker) or "pair" (a rank and a sampler on one GPU).
         """
         return self.selectors.get(_LABEL_SETTINGS[kind], {})
+
+    @property
+    def engines_sleep(self) -> bool:
+        """Whether the engines must sleep while the ranks use their devices."""
+        return self.colocate and self.num_ranks > 0 and any(sampler.sleeps for sampler in self.samplers)
 
     @property
     def rank_kind(self) -> str:

@@ -23,7 +23,7 @@ class Handover:
         self._actors = actors
         self._escalates = escalates
         self._clock = clock
-        self._pool = actors.pool if actors.plan.colocate and actors.plan.num_ranks else None
+        self._pool = actors.pool if actors.plan.engines_sleep else None
         self._offloads = actors.plan.offloads_learner
         self._has_warned = False
         # Whether the engines have slept since they last received weights.

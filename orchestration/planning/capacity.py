@@ -242,7 +242,7 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
         alike = changed(
             config, {"rollout.tensor_parallel_size": sampler.tensor_parallel_size, "cluster.colocate": colocate}
         )
-        budget = sampler_memory(alike, shape, device_bytes=room.gpu_bytes)
+        budget = sampler_memory(alike, shape, device_bytes=room.gpu_bytes, is_size_certain=is_size_certain)
         cache = budget.kv_cache_bytes if is_size_certain else None
         wakes = budget.wake_bytes if colocate and is_size_certain else 0.0
         return replace(
@@ -256,11 +256,13 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
 
     teacher = started_teacher(config)
     receives_weights = teacher is not None and teacher.is_average  # Other teachers keep vLLM's default limits.
+    shared = sampler_memory(config, shape, device_bytes=room.gpu_bytes, is_size_certain=is_size_certain)
     return replace(
         plan,
         samplers=tuple(limited(one, colocate=plan.colocate) for one in plan.samplers),
         teachers=tuple(limited(one, colocate=False) if receives_weights else one for one in plan.teachers),
-        offloads_learner=sampler_memory(config, shape, device_bytes=room.gpu_bytes).offloads_learner,
+        offloads_learner=shared.offloads_learner,
+        rank_gpu_share=shared.rank_share,
     )
 
 

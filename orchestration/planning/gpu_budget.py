@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass
 
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
 
 from .draft_model import draft_size
@@ -35,8 +36,13 @@ SAFE_COLOCATED_SHARE, SAFE_DEDICATED_SHARE = 0.5, 0.8
 """The fraction of a GPU that an engine takes in safe mode, unless its model needs more."""
 SAFE_SEQUENCES = 8
 """In safe mode, a KV cache for this many sequences of maximum length is enough to do without sleep or offload."""
-SAFE_LEARNER_FACTOR = 1.5
-"""In safe mode, an engine does not sleep if it leaves this multiple of the rank's estimated peak memory free."""
+LEARNER_FACTOR, SAFE_LEARNER_FACTOR = 1.05, 1.5
+"""An awake engine leaves this multiple of the rank's estimated peak memory free, without and in safe mode."""
+AWAKE_CACHE_SHARE = 0.5
+"""An engine stays awake if its cache then holds this fraction of a step's sequences at their maximum length.
+
+Most completions end far below the limit. If they do not, some start later, and the large passes remain efficient.
+"""
 RUNTIME_BYTES = 2.0e9
 """The GPU memory reserved for the CUDA graphs and workspaces of one vLLM worker.
 
@@ -69,6 +75,8 @@ class SamplerMemory:
     """Whether the learner rank on the same GPU must move its optimizer state to the CPU during generation."""
     sleeps: bool
     """Whether the engine must free its memory while a learner rank on the same GPU trains."""
+    rank_share: float | None
+    """The fraction of the GPU that a rank may allocate beside an engine that stays awake. Otherwise None."""
     max_sequences: int
     """The most sequences that the engine runs concurrently, passed as vLLM's `max_num_seqs`."""
     kv_bytes_per_token: float
@@ -97,13 +105,19 @@ def is_colocated(config: RunConfig) -> bool:
 
 
 def sampler_memory(
-    config: RunConfig, shape: ModelShape, *, device_bytes: float, mean_completion_tokens: float = 1.0
+    config: RunConfig,
+    shape: ModelShape,
+    *,
+    device_bytes: float,
+    mean_completion_tokens: float = 1.0,
+    is_size_certain: bool = True,
 ) -> SamplerMemory:
     """Estimate the memory of one engine worker and choose its KV cache size. The GPU has `device_bytes` of memory.
 
     The cache is made large enough for all sequences that the engine generates at once, as far as free memory allows. If
-    a learner rank shares the GPU and leaves too little cache for one training step, the rank is offloaded to the host.
-    Memory limits that the user sets in `rollout.engine.options` override these choices.
+    a learner rank shares the GPU, the engine stays awake if it fits beside the training rank and `is_size_certain`.
+    Otherwise it sleeps. If even the resting rank leaves too little cache for one step, the rank is offloaded to the
+    host. Memory limits that the user sets in `rollout.engine.options` override these choices.
 
     Safe mode lets vLLM size the cache within a smaller share of the GPU. It avoids offload and sleep where it can.
     """
@@ -126,12 +140,16 @@ def sampler_memory(
     if is_safe:
         step_cache = min(step_cache, max(SAFE_SEQUENCES * kv.sequence_bytes(longest), least_cache))
     wanted = own_share * device_bytes if own_share and not own_cache else fixed_bytes + (own_cache or step_cache)
-    offloads = is_colocated(config) and wanted > share_left(config, shape, device_bytes, offloads=False) * device_bytes
+    is_automatic = not own_share and not own_cache and not is_safe
+    least_awake = fixed_bytes + max(AWAKE_CACHE_SHARE * step_cache, least_cache) if is_automatic else wanted
+    may_stay_awake = is_colocated(config) and (is_size_certain or is_safe)
+    beside_training = _share_beside_training(config, shape, device_bytes, is_safe=is_safe) if may_stay_awake else 0.0
+    sleeps = least_awake > beside_training * device_bytes
+    beside_resting = share_left(config, shape, device_bytes, offloads=False)
+    offloads = is_colocated(config) and sleeps and wanted > beside_resting * device_bytes
     share = own_share or share_left(config, shape, device_bytes, offloads=offloads)
     if not own_share and not own_cache:
         share = _with_slack(config, share, (fixed_bytes + least_cache) / device_bytes)
-    beside_training = _share_beside_training(config, shape, device_bytes) if is_safe and is_colocated(config) else 0.0
-    sleeps = offloads or wanted > beside_training * device_bytes
     share = share if sleeps else min(share, beside_training)
     if "max_num_seqs" not in rollout.engine.options:
         short = kv.sequence_bytes(min(SHORT_SEQUENCE_TOKENS, longest))
@@ -141,17 +159,22 @@ def sampler_memory(
     room = max(0.0, share * device_bytes - fixed_bytes)
     cache = own_cache or (room if own_share or is_safe or not kv.is_predictable else min(room, useful_cache))
     per_token = kv.sequence_bytes(config.max_model_len) / config.max_model_len
+    limit_bytes = fixed_bytes + cache
+    has_exact_cache = own_cache or cache < room or (is_automatic and not sleeps)
+    if has_exact_cache and not sleeps:  # vLLM requires its whole share to be free, even while the rank trains.
+        share = min(share, math.ceil(100 * limit_bytes / device_bytes) / 100)
 
     def concurrent(tokens: float) -> int:
         return min(max_sequences, int(cache / kv.sequence_bytes(tokens)))
 
     return SamplerMemory(
         memory=Memory.of([*fixed, Part("logits", max_sequences * logit_bytes), Part("KV cache", cache)]),
-        limit_bytes=fixed_bytes + cache,
+        limit_bytes=limit_bytes,
         gpu_share=share,
-        kv_cache_bytes=int(cache) if own_cache or cache < room else None,
+        kv_cache_bytes=int(cache) if has_exact_cache else None,
         offloads_learner=offloads,
         sleeps=sleeps,
+        rank_share=None if sleeps else _rank_share(config, shape, limit_bytes / device_bytes, device_bytes),
         kv_bytes_per_token=per_token,
         least_cache_bytes=kv.sequence_bytes(config.max_model_len, PASSES_IN_FLIGHT * batch_tokens),
         max_sequences=max_sequences,
@@ -172,10 +195,19 @@ def _with_slack(config: RunConfig, most: float, least: float) -> float:
     return min(most, max(round(preferred, 2), math.ceil(100 * (least + (most - least) / 4)) / 100))
 
 
-def _share_beside_training(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> float:
-    """Return the fraction of a shared GPU that an engine can safely keep while the rank trains."""
-    rank = SAFE_LEARNER_FACTOR * learner_memory(config, shape, on_gpu=True).peak("device")
+def _share_beside_training(config: RunConfig, shape: ModelShape, gpu_bytes: float, *, is_safe: bool) -> float:
+    """Return the fraction of a shared GPU that an engine can keep while the rank trains."""
+    if config.learner.gradient_checkpointing is True and not is_safe:  # The rank's activations would use that memory.
+        config = changed(config, {"learner.gradient_checkpointing": False})
+    factor = SAFE_LEARNER_FACTOR if is_safe else LEARNER_FACTOR
+    rank = factor * learner_memory(config, shape, on_gpu=True).peak("device")
     return math.floor(100 * (HEADROOM - (rank + transfer_bytes(config, shape).receiver) / gpu_bytes)) / 100
+
+
+def _rank_share(config: RunConfig, shape: ModelShape, engine_share: float, gpu_bytes: float) -> float:
+    """Return the fraction of a GPU that is left for a rank's tensors. Its fragmentation gets half of the headroom."""
+    receiver_share = transfer_bytes(config, shape).receiver / gpu_bytes
+    return (1 + HEADROOM) / 2 - engine_share - receiver_share
 
 
 def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens: int) -> list[Part]:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
 
-BLOCK_TOKENS = 16
+BLOCK_TOKENS = 64
 """Tokens in one block of vLLM's KV cache on a GPU.
 
 Every sequence occupies a whole number of blocks, and vLLM reserves one more block for itself.

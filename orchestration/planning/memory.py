@@ -8,7 +8,13 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements, needs_critic, needs_reference
+from quorum.learner.batching import (
+    MAX_COALESCED_BYTES,
+    bucket_elements,
+    keeps_logit_gradient,
+    needs_critic,
+    needs_reference,
+)
 from quorum.learner.devices import DEVICES
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, micro_batch_tokens, reuse_charge
 from quorum.learner.model.layer_memory import TokenBytes, precision_of
@@ -180,6 +186,9 @@ def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize
     else:
         saved, last_layer, in_layer = sum(each.saved), 0.0, each.temporary
     kept = (saved + each.outside) * load.num_tokens + state * load.num_completion_tokens
+    if on_gpu and keeps_logit_gradient(section):
+        width = HALF if section.precision == "bfloat16" else FLOAT
+        kept += width * shape.vocabulary * load.num_completion_tokens
     scoring, again = _logits(shape, section, load.num_completion_tokens, on_gpu)
     yield Part("activations kept", kept, phase="passes")
     forward = max(each.temporary * load.num_tokens, scoring)
@@ -368,7 +377,7 @@ def _buckets(policy: Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]
     section = policy.section
     if section.stage == 0:
         return
-    count = 2 if on_gpu and section.stage < 3 else 1
+    count = 2 if on_gpu and section.stage < 3 and not section.skips_reduction else 1
     largest = (
         0 if section.stage == 3 or policy.frozen else max(shape.largest_in_layers, shape.vocabulary * shape.hidden)
     )
@@ -380,7 +389,7 @@ def _buckets(policy: Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]
         yield Part("offload buffer", largest * width)
         yield Part("offload buffers", (largest + policy.trained / section.num_ranks) * width, "host")
     # DeepSpeed reduces float32 copies of a full bucket. A bucket that holds the whole model fills after the passes.
-    num_copies = 2 if section.stage == 3 else int(policy.weight < FLOAT)
+    num_copies = 2 if section.stage == 3 else int(policy.weight < FLOAT and not section.skips_reduction)
     copies = num_copies * FLOAT * min(elements, policy.trained)
     yield Part("copies for gradient reduction", copies, phase="backward" if elements < policy.trained else "step")
 

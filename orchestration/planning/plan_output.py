@@ -64,7 +64,10 @@ def _learner(plan: Estimate) -> Iterator[str]:
         when = "" if part.phase == "always" else f"phase: {part.phase}"
         yield _size(part.name, part.num_bytes, f"{'host  ' if part.place == 'host' else ''}{when}")
     peak = learner_gpu_bytes(plan.config, plan.shape)
-    if sleeping := peak - memory.peak("device"):
+    if not plan.sampler.sleeps:
+        peak = memory.peak("device") + plan.sampler.limit_bytes
+        yield _size("engine, which stays awake", plan.sampler.limit_bytes)
+    elif sleeping := peak - memory.peak("device"):
         yield _size("sleeping engine", sleeping)
     verdict = "fits" if peak <= room else "DOES NOT FIT"
     yield _size("peak on the device", peak, f"{verdict} in {room / GB:.1f} GB ({HEADROOM:.0%} of the device)")

@@ -724,7 +724,7 @@ class VllmEngine:
 
     @property
     def _gives_memory_up(self) -> bool:
-        return self._settings.shares_device and self._settings.sleeps and self._settings.device == "cuda"
+        return self._settings.shares_device and self._settings.device == "cuda"
 
     async def wake_cache(self) -> None:
         """Allocate the KV cache, unless the engine has it."""

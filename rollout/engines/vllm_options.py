@@ -124,12 +124,12 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
 
 
 def can_fork(settings: SamplerSettings) -> bool:
-    """Return whether vLLM may fork its engine core, which holds for a CPU engine whose only worker is in that core.
+    """Return whether vLLM may fork its engine core, which holds if the engine's only worker is in that core.
 
     Separate CPU workers must be spawned, because OpenMP reads their thread binding when a process starts.
     """
     has_workers = settings.tensor_parallel_size > 1 or "distributed_executor_backend" in settings.engine_options
-    return settings.device == "cpu" and not has_workers and os.environ.get("VLLM_WORKER_MULTIPROC_METHOD") != "spawn"
+    return not has_workers and os.environ.get("VLLM_WORKER_MULTIPROC_METHOD") != "spawn"
 
 
 def _avoids_flashinfer_all_reduce(settings: SamplerSettings) -> bool:
@@ -167,6 +167,8 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         arguments |= vllm_routes.ARGUMENTS
     model = model_location(settings.model, settings.revision)
     arguments = merged(arguments | model_arguments(model, settings.revision), settings.engine_options)
+    if settings.device == "cuda":
+        arguments = merged(_graph_arguments(arguments), arguments)
     if draft := draft_model(settings.engine_options):
         arguments["speculative_config"] = {**arguments["speculative_config"], "model": model_location(*draft)}
     return arguments | {
@@ -181,6 +183,17 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         "worker_extension_cls": RECEIPT_EXTENSION,
         "weight_transfer_config": {"backend": ENGINE_NAMES[settings.weight_backend]},
     }
+
+
+def _graph_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments that capture a CUDA graph for the largest decode pass. vLLM alone stops at 512 sequences.
+
+    The result is empty if `arguments` choose the graphs' sizes, or if drafts make the passes several times as wide.
+    """
+    has_own_sizes = "cudagraph_capture" in str(arguments)
+    if has_own_sizes or arguments.get("speculative_config"):
+        return {}
+    return {"compilation_config": {"max_decode_cudagraph_capture_requests": arguments["max_num_seqs"]}}
 
 
 def draft_model(options: Mapping[str, Any]) -> tuple[str, str | None] | None:

@@ -209,8 +209,9 @@ def module_of(weights):
 class SimulatedModels:
     """Stands in for a rank's models and its updater."""
 
-    def __init__(self, node, gpu):
+    def __init__(self, node, gpu, share):
         self._node, self._gpu, self._tensors = node, gpu, {}
+        self._limit_bytes = (share or 1.0) * gpu.total_bytes
         self.memory = planner.learner_memory(node.config, node.shape, on_gpu=True)
         self.policy, self.average = self, None
         self.spans = SpanRecorder(torch.device("cpu"))
@@ -231,6 +232,9 @@ class SimulatedModels:
         parts = [part for part in self.memory.parts if part.place == "device" and part.phase in phases]
         cached = self._gpu.bookings().get((self, "torch's cache"), 0.0)
         self._gpu.book(self, "torch's cache", max(cached, sum(part.num_bytes for part in parts)))
+        held = sum(size for (owner, _), size in self._gpu.bookings().items() if owner is self)
+        if held > self._limit_bytes:
+            self._gpu.fail(f"CUDA out of memory: the rank holds {held:.3g} of {self._limit_bytes:.3g} allowed bytes")
         self._node.record(name)
 
     def idle(self):
@@ -320,7 +324,7 @@ class SimulatedRank(Rank):
         with mock.patch.dict(os.environ):
             super().__init__(settings)
         self.gpu = self.node.gpu_of_rank(settings.rank)
-        self._models = SimulatedModels(self.node, self.gpu)
+        self._models = SimulatedModels(self.node, self.gpu, settings.gpu_share)
 
     def pid(self):
         return NO_PROCESS

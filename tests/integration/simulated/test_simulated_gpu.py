@@ -14,8 +14,9 @@ from quorum.configs.load import load_config, preset_names
 from quorum.errors import Interrupted, ResourceError
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
+from quorum.rollout.engines.fake import FakeEngine
 from quorum.utils.progress import Task, open_tasks
-from tests.simulation.gpu_node import GpuNode, SimulatedSampler
+from tests.simulation.gpu_node import GpuNode, SimulatedEngine, SimulatedSampler
 from tests.simulation.settings import NO_GUARD, NUM_STEPS, SEVEN_B, SMALL, Faults, node_of, overrides_for
 from tests.support.kinds import others
 from tests.support.published_models import shape_of, sizes_of
@@ -77,6 +78,16 @@ def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device
     node = node_of(model, device, num_gpus)
     run_with_faults(node, tmp_path, monkeypatch, "srt", model)
     assert node.plan.colocate and node.plan.offloads_learner == offloads
+
+
+@pytest.mark.parametrize("num_gpus", [1, *others(4)])
+def test_an_engine_that_stays_awake_fits_in_every_phase(tmp_path, monkeypatch, num_gpus):
+    node = node_of(SMALL, "h200", num_gpus)
+    monkeypatch.delattr(SimulatedEngine, "sleep")
+    monkeypatch.delattr(FakeEngine, "sleep")
+    settings = ["learner.gradient_checkpointing=false", "learner.zero_stage=2", "rollout.prompts_per_step=8"]
+    run_with_faults(node, tmp_path, monkeypatch, "srt", SMALL, *settings)
+    assert node.plan.colocate and not node.plan.engines_sleep and not node.plan.offloads_learner
 
 
 @pytest.mark.slow

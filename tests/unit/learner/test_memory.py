@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorum.errors import LearnerError, LearnerOutOfMemory
-from quorum.learner.devices import allocator, trim_heap_if_short
+from quorum.learner.devices import configure_allocator, trim_heap_if_short
 from quorum.learner.memory import CpuOffloader, Recomputation, translate_out_of_memory
 from tests.support.families import make_family
 
@@ -67,8 +67,9 @@ def test_freed_memory_is_returned_within_a_step_only_when_memory_is_critical(mon
 
 
 def test_cpu_rank_limits_the_kernel_caches_that_the_user_has_not_set():
-    assert allocator("cpu", {}, is_shared=False).keys() == {"ONEDNN_PRIMITIVE_CACHE_CAPACITY", "LRU_CACHE_CAPACITY"}
-    assert allocator("cpu", {"LRU_CACHE_CAPACITY": "9"}, is_shared=False) == {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "256"}
+    environ = {"LRU_CACHE_CAPACITY": "9"}
+    configure_allocator("cpu", environ, is_shared=False)
+    assert environ == {"LRU_CACHE_CAPACITY": "9", "ONEDNN_PRIMITIVE_CACHE_CAPACITY": "256"}
 
 
 def test_offloaded_storages_are_empty_until_restored_and_views_stay_views():

@@ -1,5 +1,6 @@
 """Tests of a rank's GPU-only behavior. Calls to torch are recorded instead of executed."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -49,7 +50,14 @@ def settings_on_a_gpu(*, colocate: bool) -> RankSettings:
     [
         (False, {}, {"PYTORCH_CUDA_ALLOC_CONF": f"expandable_segments:True,{EXACT_PINNED}"}),
         (False, {"PYTORCH_ALLOC_CONF": "backend:native"}, {"PYTORCH_ALLOC_CONF": "backend:native"}),
+        (False, {"PYTORCH_ALLOC_CONF": "expandable_segments:True"}, {"PYTORCH_ALLOC_CONF": "expandable_segments:True"}),
         (True, {}, {"PYTORCH_CUDA_ALLOC_CONF": EXACT_PINNED}),
+        (True, {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}, {"PYTORCH_CUDA_ALLOC_CONF": EXACT_PINNED}),
+        (
+            True,
+            {"PYTORCH_ALLOC_CONF": "roundup_power2_divisions:[256:1,>:4], expandable_segments:True"},
+            {"PYTORCH_ALLOC_CONF": "roundup_power2_divisions:[256:1,>:4]"},
+        ),
     ],
 )
 def test_expandable_segments_are_used_unless_colocated_or_configured_by_the_user(monkeypatch, colocate, own, expected):
@@ -60,8 +68,24 @@ def test_expandable_segments_are_used_unless_colocated_or_configured_by_the_user
 
 
 def test_gradients_are_reduced_in_float32_and_timers_are_off():
-    config = deepspeed_config(settings_on_a_gpu(colocate=False).config.learner, "cuda")
+    config = deepspeed_config(LearnerSection(zero_stage=2, num_ranks=2), "cuda")
     assert config["communication_data_type"] == "fp32" and not config["timers"]["throughput"]["enabled"]
+    assert config["zero_optimization"]["overlap_comm"]
+
+
+def test_a_single_rank_sums_its_gradients_in_float32_without_reducing_them():
+    config = deepspeed_config(LearnerSection(zero_stage=2, num_ranks=1), "cuda")
+    assert (config["communication_data_type"], config["data_types"]["grad_accum_dtype"]) == ("bf16", "fp32")
+    assert not config["zero_optimization"]["reduce_scatter"] and not config["zero_optimization"]["overlap_comm"]
+
+
+@pytest.mark.parametrize(("gpu_share", "num_releases"), [(None, 1), (0.5, 0)])
+def test_a_rank_keeps_its_cached_memory_beside_an_engine_that_stays_awake(monkeypatch, gpu_share, num_releases):
+    monkeypatch.setattr("quorum.learner.rank.os.environ", {})
+    rank, releases = Rank(replace(settings_on_a_gpu(colocate=True), gpu_share=gpu_share)), []
+    monkeypatch.setattr(rank, "release_gpu_memory", lambda offload: releases.append(offload))
+    rank._empty_cache_if_colocated()
+    assert len(releases) == num_releases
 
 
 def test_user_deepspeed_settings_override_the_defaults():

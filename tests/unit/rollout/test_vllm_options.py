@@ -78,17 +78,34 @@ def test_samplers_on_gpus_compute_logits_in_float32_as_the_learner_does() -> Non
     assert overrides(is_batch_invariant=True) is None
 
 
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, 1024),
+        ({"max_sequences": 700}, 700),
+        ({"engine_options": {"max_num_seqs": 2048}}, 2048),
+        ({"engine_options": {"compilation_config": {"cudagraph_capture_sizes": [8]}}}, None),
+        ({"engine_options": {"speculative_config": {"method": "suffix"}}}, None),
+    ],
+)
+def test_cuda_graphs_cover_all_sequences_unless_the_user_sizes_them(changes: dict, expected: int | None) -> None:
+    compilation = engine_arguments(settings(device="cuda", **changes)).get("compilation_config", {})
+    assert compilation.get("max_decode_cudagraph_capture_requests") == expected
+
+
 def test_uncompiled_allreduce_kernels_are_disabled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fusions(workers: int, **options: object) -> tuple[object, str | None]:
         environ: dict[str, str] = {}
         two = settings(device="cuda", tensor_parallel_size=workers, engine_options=options)
         set_environment(two, environ)
-        return engine_arguments(two).get("compilation_config"), environ.get("VLLM_ALLREDUCE_USE_FLASHINFER")
+        return engine_arguments(two)["compilation_config"].get("pass_config"), environ.get(
+            "VLLM_ALLREDUCE_USE_FLASHINFER"
+        )
 
     assert fusions(1) == (None, None)
-    assert fusions(2) == ({"pass_config": {"fuse_allreduce_rms": False}}, "0")
+    assert fusions(2) == ({"fuse_allreduce_rms": False}, "0")
     wanted = {"pass_config": {"fuse_allreduce_rms": True}}
-    assert fusions(2, compilation_config=wanted) == (wanted, None)
+    assert fusions(2, compilation_config=wanted) == (wanted["pass_config"], None)
     (tmp_path / "flashinfer_jit_cache.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
     assert fusions(2) == (None, None)

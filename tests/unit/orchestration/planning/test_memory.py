@@ -18,6 +18,7 @@ from quorum.learner.micro_batches import Row, computed_tokens, plan_rows
 from quorum.orchestration.planning.estimate import Planner, fp8_note
 from quorum.orchestration.planning.fit_suggestions import Hardware, explain_memory_shortfall
 from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, host_bytes_per_node, sampler_memory
+from quorum.orchestration.planning.kv_cache import BLOCK_TOKENS
 from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.memory import MicroBatchSize, activations, largest_micro_batch, learner_memory
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
@@ -162,8 +163,38 @@ def test_offloaded_optimizer_and_a_loaded_checkpoint_must_fit_in_host_memory(lar
 
 def test_colocated_kv_cache_holds_one_step_and_the_learner_is_not_offloaded(large: ModelShape) -> None:
     made = sampler_memory(with_gpu_layout(load_config("srt"), 8), large, device_bytes=80e9)
-    assert made.concurrent_full == 16 * 32 // 8 and not made.offloads_learner
-    assert made.kv_cache_bytes == pytest.approx(15.1e9, rel=0.01)
+    assert made.sleeps and not made.offloads_learner and made.rank_share is None
+    assert made.kv_cache_bytes == (16 * 32 // 8 * (4096 + BLOCK_TOKENS) + BLOCK_TOKENS) * 57344
+
+
+def on_one_gpu(completion_tokens: int, **learner: Any) -> RunConfig:
+    batch = {"prompts_per_step": 64, "completions_per_prompt": 16, "max_completion_tokens": completion_tokens}
+    return changed(make_config(batch, **learner), {"cluster.colocate": True, "data.max_prompt_tokens": 256})
+
+
+@pytest.mark.parametrize(("completion_tokens", "has_whole_cache"), [(512, True), (2048, False)])
+def test_engine_stays_awake_if_it_fits_beside_the_training_rank(completion_tokens: int, has_whole_cache: bool) -> None:
+    config, model = on_one_gpu(completion_tokens), make_shape("small", PUBLISHED["qwen2.5-1.5b"])
+    made = sampler_memory(config, model, device_bytes=150e9)
+    assert not made.sleeps and not made.offloads_learner and made.kv_cache_bytes is not None
+    assert made.concurrent_full >= 512 and (made.concurrent_full == 1024) == has_whole_cache
+    assert made.limit_bytes <= made.gpu_share * 150e9 + 1 and made.gpu_share + made.rank_share < 1
+    assert made.rank_share * 150e9 > learner_memory(config, model, on_gpu=True).peak("device")
+
+
+@pytest.mark.parametrize(
+    ("completion_tokens", "device_bytes", "is_size_certain"),
+    [(8192, 150e9, True), (512, 80e9, True), (512, 150e9, False)],
+)
+def test_engine_sleeps_without_certain_room(completion_tokens: int, device_bytes: float, is_size_certain: bool) -> None:
+    config, model = on_one_gpu(completion_tokens), make_shape("small", PUBLISHED["qwen2.5-1.5b"])
+    assert sampler_memory(config, model, device_bytes=device_bytes, is_size_certain=is_size_certain).sleeps
+
+
+def test_engine_sleeps_if_the_rank_could_use_its_memory_to_recompute_less() -> None:
+    config, model = on_one_gpu(512, gradient_checkpointing=True), make_shape("small", PUBLISHED["qwen2.5-1.5b"])
+    assert sampler_memory(config, model, device_bytes=80e9).sleeps
+    assert not sampler_memory(config, model, device_bytes=150e9).sleeps
 
 
 def test_learner_is_offloaded_when_a_step_needs_more_cache_than_it_leaves(large: ModelShape) -> None:
@@ -178,7 +209,7 @@ def test_learner_is_offloaded_when_a_step_needs_more_cache_than_it_leaves(large:
 def test_small_model_gets_no_larger_cache_than_its_sequences_can_fill(shape: ModelShape, colocate: bool) -> None:
     config = changed(load_config("demo"), {"cluster.colocate": colocate})
     made = sampler_memory(config, shape, device_bytes=80e9)
-    assert made.concurrent_full == 1024 and made.cached_tokens < 2 * 1024 * config.max_model_len
+    assert made.concurrent_full == 1024 and made.cached_tokens <= 1025 * (config.max_model_len + BLOCK_TOKENS)
     assert made.kv_cache_bytes is not None and made.kv_cache_bytes < 1e9
 
 
