@@ -162,6 +162,7 @@ def in_process_ray(substitutes: dict[type, type]) -> Iterator[list[Actor]]:
         "nodes": lambda: [{"NodeID": NODE_ID, "Resources": {}}],
         "cluster_resources": dict,
         "is_initialized": lambda: True,
+        "get_gpu_ids": list,
         "shutdown": lambda: None,
     }
     with ExitStack() as stack:
