@@ -75,6 +75,12 @@ class Trial:
         return stored_config(self.path).is_safe
 
 
+@pytest.fixture
+def sleeping_engine(monkeypatch):
+    """Leave no room beside the training rank outside safe mode, so that the engine sleeps and takes a large share."""
+    monkeypatch.setattr("quorum.orchestration.planning.gpu_budget.LEARNER_FACTOR", 100)
+
+
 def cuda_graphs_fail(trial, name, sampler=None, **_):
     if name == "engine start" and not trial.node.engines[sampler].arguments.get("enforce_eager"):
         raise ResourceError("RuntimeError: CUDA error: operation failed due to a previous error during capture")
@@ -110,6 +116,7 @@ def another_program_holds_memory(trial, name, sampler=None, **_):
         (another_program_holds_memory, "memory"),
     ],
 )
+@pytest.mark.usefixtures("sleeping_engine")
 def test_a_device_failure_turns_on_only_the_part_of_safe_mode_that_avoids_it(tmp_path, fault, part):
     trial = Trial(tmp_path, fault)
     assert trial.train("learner.lora.rank=16").num_steps == 2  # LoRA leaves most of the GPU to the engine.
@@ -189,6 +196,7 @@ def test_a_resume_keeps_safe_mode_until_the_user_changes_it(tmp_path):
     assert not trial.is_safe and trial.has_cuda_graphs
 
 
+@pytest.mark.usefixtures("sleeping_engine")
 def test_an_engine_that_cannot_sleep_stays_awake_in_safe_mode(tmp_path, monkeypatch):
     async def sleep(self, level):
         raise RuntimeError("CUDA Error: invalid argument at cumem_allocator.cpp:145")

@@ -124,7 +124,9 @@ def graphs(monkeypatch):
 
     torch.compiler.reset()
     monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
-    monkeypatch.setattr(torch, "compile", lambda function, dynamic, options: own_compile(function, dynamic=dynamic, backend=backend))
+    monkeypatch.setattr(
+        torch, "compile", lambda function, dynamic, options: own_compile(function, dynamic=dynamic, backend=backend)
+    )
     return found
 
 
