@@ -11,8 +11,11 @@ import pytest
 
 SHIM = """
 exec(compile(open({real!r}).read(), {real!r}, "exec"))
-from tests.support.fake_nvml import FakeGpu, FakeNvml
-nvmlLib = FakeNvml([FakeGpu(**gpu) for gpu in {gpus!r}], {driver!r}, {linked!r})
+
+def _LoadNvmlLibrary():
+    global nvmlLib
+    from tests.support.fake_nvml import FakeGpu, FakeNvml
+    nvmlLib = nvmlLib or FakeNvml([FakeGpu(**gpu) for gpu in {gpus!r}], {driver!r}, {linked!r})
 """
 """A module that gives a new Python process `pynvml` with the stand-in."""
 
