@@ -26,5 +26,5 @@ voting: {extractor: boxed}
 learner: {num_ranks: 2, learning_rate: 1.0e-4, warmup_steps: 5, precision: float32}
 evaluation:
   data: [{path: "reasoning_gym:basic_arithmetic", size: 400, seed: 1000000, task_options: *task}]
-# More threads would slow down a model this small.
-cluster: {cpus_per_sampler: 1, cpus_per_rank: 1, kv_cache_gib: 0.5}
+# On GPUs, two samplers and two ranks would need four of them. More threads would slow down a model this small.
+cluster: {device: cpu, cpus_per_sampler: 1, cpus_per_rank: 1, kv_cache_gib: 0.5}

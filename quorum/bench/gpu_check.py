@@ -1,4 +1,4 @@
-"""Run GPU tests and benchmarks in resumable stages of at most eight minutes, and write one result file."""
+"""Check that Quorum trains, recovers and outruns TRL on this GPU. Further tests and benchmarks run on request."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import os
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,10 +19,13 @@ from quorum.orchestration.cluster.diagnostics import refuse_unsupported_versions
 from quorum.orchestration.cluster.gpus import cuda_devices
 
 from ..errors import ConfigError, DataError, QuorumError, ResourceError, StageError
+from ..inputs.options import check_data_files
 from ..utils.result_line import describe_machine, versions
 from ..utils.storage import write_atomic
-from .gpu.stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
-from .harness import BenchProcess
+from .components.pipeline_gsm8k import HUB_DATA, MODEL
+from .gpu.stage import LIMIT_SECONDS, ROOT, StageOptions, is_met
+from .gpu.stages import STAGES, serve_stage
+from .harness import BenchProcess, user_hub_mode
 
 EXIT_MET, EXIT_MISSED, EXIT_UNFINISHED = 0, 5, 75
 SCHEMA = 1
@@ -29,12 +33,15 @@ CODE = ("quorum", "configs", "data", "rollout", "voting", "learner", "orchestrat
 TAIL_CHARACTERS = 4000
 
 
-def main() -> int:
-    """Run the selected stages and return the exit code."""
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="gpu-check", description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("gpu-check.json"), help="result file (default: %(default)s)")
     parser.add_argument("--logs", type=Path, help="folder for stage logs (default: next to the result file)")
-    parser.add_argument("--only", action="append", metavar="STAGE", help="run only this stage; can be repeated")
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--only", action="append", metavar="STAGE", help="run only this stage; can be repeated")
+    selection.add_argument("--all", action="store_true", help="run every stage, not only the default ones")
+    parser.add_argument("--model", help=f"pretrained model, as a Hub name or a folder (default: {MODEL})")
+    parser.add_argument("--data", help=f"its prompts, as a file or a Hub data set (default: {HUB_DATA})")
     parser.add_argument("--list", action="store_true", help="list the stages and exit")
     parser.add_argument(
         "--budget", type=float, metavar="SECONDS", help="time limit for this call; exit with code 75 if stages remain"
@@ -44,12 +51,20 @@ def main() -> int:
     parser.add_argument("--again", action="store_true", help="repeat stages that already have a result")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--tiny", action="store_true", help="use tiny models and do not check the bounds")
-    options = parser.parse_args()
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Run the selected stages and return the exit code."""
+    options = parse_options()
     if options.list:
-        print("\n".join(f"{name:18} {'; '.join((stage.about, *stage.bounds))}" for name, stage in STAGES.items()))
+        for name, stage in STAGES.items():
+            when = "default" if stage.is_default else "on request"
+            print(f"{name:18} {when:11} {'; '.join((stage.about, *stage.bounds))}")
         return EXIT_MET
     if unknown := sorted(set(options.only or ()) - set(STAGES)):
         raise ConfigError(f"Unknown stage {', '.join(unknown)}. The stages are: {', '.join(STAGES)}")
+    check_data_files([options.data] if options.data else [])
     place = {
         "machine": describe_machine(),
         "gpus": list(map(asdict, cuda_devices())),
@@ -61,7 +76,8 @@ def main() -> int:
     if options.device == "cuda" and not place["gpus"]:
         raise ResourceError("nvidia-smi shows no GPU. Use --device cpu --tiny to try the stages with tiny models.")
     refuse_unsupported_versions()
-    return run_stages(options.only or list(STAGES), place, options)
+    names = options.only or [name for name, stage in STAGES.items() if stage.is_default or options.all]
+    return run_stages(names, place, options)
 
 
 def code_hash(root: Path = ROOT) -> str:
@@ -86,9 +102,13 @@ def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse
     """
     entries, unfinished = read_entries(options.out), []
     end = time.monotonic() + (options.budget or float("inf"))
+    stage_options = StageOptions(options.device, options.tiny, options.model, options.data)
+    logs = (options.logs or options.out.with_suffix(".logs")).absolute()
     for name in names:
         stage, entry, left = STAGES[name], entries.get(name), end - time.monotonic()
-        if entry and not options.again and is_held(entry, place, options):
+        inputs = {"model": options.model, "data": options.data} if stage.reads_inputs else {}
+        stage_place = {**place, **inputs}
+        if entry and not options.again and is_held(entry, stage_place, options):
             print(f"{name}: already has a result in {options.out}", flush=True)
             continue
         if why := stage.obstacle(place["device"], place["gpus"]):
@@ -99,13 +119,14 @@ def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse
             unfinished.append(name)
             continue
         else:
-            entry = _run(name, place, min(left, LIMIT_SECONDS), options.logs or options.out.with_suffix(".logs"))
+            entry = _run(name, stage_options, min(left, LIMIT_SECONDS), logs / name)
             # The budget ran out, which is not the stage's failure.
             if entry["outcome"] == "timed out" and left < LIMIT_SECONDS:
                 unfinished.append(name)
                 continue
         ended_at = datetime.now(UTC).isoformat(timespec="seconds")
-        entries[name] = {"about": stage.about, "ended_at": ended_at, "place": dict(place), **entry}
+        entries = read_entries(options.out)  # Another call may have added results meanwhile.
+        entries[name] = {"about": stage.about, "ended_at": ended_at, "place": stage_place, **entry}
         options.out.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(options.out, json.dumps({"schema": SCHEMA, "stages": entries}, indent=1) + "\n")
     shown = {name: entries[name] for name in names if name in entries}
@@ -143,28 +164,29 @@ def is_held(entry: Mapping[str, Any], place: Mapping[str, Any], options: argpars
     return entry["outcome"] in outcomes and {**entry["place"], **ignored} == {**place, **ignored}
 
 
-def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[str, Any]:
+def _run(name: str, options: StageOptions, limit: float, logs: Path) -> dict[str, Any]:
     """Run the stage `name` in a separate process for at most `limit` seconds, and return the result to save."""
     stage, began = STAGES[name], time.monotonic()
     print(f"{name}: {stage.about} (at most {limit:.0f} s)", flush=True)
     logs.mkdir(parents=True, exist_ok=True)
-    env = {"PYTHONUNBUFFERED": "1", "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
+    python_path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+    env = {"PYTHONUNBUFFERED": "1", "PYTHONPATH": python_path, **user_hub_mode()}
     figures: dict[str, Any] = {}
-    with BenchProcess(
-        name, serve_stage, name, place["device"], place["tiny"], env=env, log=logs / f"{name}.log"
-    ) as side:
-        try:
-            figures = side.wait_for_reply(limit)
-        except StageError:
-            outcome = "timed out" if time.monotonic() - began >= limit else "failed"
+    is_final = False
+    with BenchProcess(name, serve_stage, name, options, logs, env=env, log=logs / "stage.log") as side:
+        with suppress(StageError):
+            while not is_final:
+                figures, is_final = side.wait_for_reply(max(0.0, began + limit - time.monotonic()))
         seconds, output = time.monotonic() - began, side.output()
-    are_checked = figures and place["device"] == "cuda" and not place["tiny"]
+    are_checked = is_final and options.device == "cuda" and not options.is_tiny
     bounds = [{"bound": bound, "met": is_met(bound, figures)} for bound in stage.bounds if are_checked]
-    if figures:
+    if is_final:
         outcome = "passed" if all(bound["met"] for bound in bounds) else "missed"
-    print(f"{name}: {outcome} after {seconds:.0f} s", flush=True)
+    else:
+        outcome = "timed out" if seconds >= limit else "failed"
+    print(f"{name}: {outcome} after {seconds:.0f} s. Its logs are in {logs}.", flush=True)
     entry = {"outcome": outcome, "seconds": round(seconds, 1), "figures": figures, "bounds": bounds}
-    return entry | ({} if figures else {"output_tail": output[-TAIL_CHARACTERS:]})
+    return entry | ({} if is_final else {"output_tail": output[-TAIL_CHARACTERS:]})
 
 
 def line(name: str, entry: Mapping[str, Any]) -> str:

@@ -42,6 +42,11 @@ _SERVE = "from quorum.bench.harness import serve; serve()"
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
 
 
+def user_hub_mode() -> dict[str, str]:
+    """Return the variable that lets a `BenchProcess` download from the Hub if this process may."""
+    return {"HF_HUB_OFFLINE": os.environ.get("HF_HUB_OFFLINE", "0")}
+
+
 def report_progress(text: str) -> None:
     """Print what the benchmark does next, or an intermediate result, on standard error."""
     print_status(text)

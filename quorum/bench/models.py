@@ -172,11 +172,15 @@ class SyntheticBatch:
     k: int
     seed: int = 0
     tokens: int = 0
-    """The length of every completion. With 0, lengths follow a geometric distribution capped at 192 tokens."""
+    """The length of every completion. With 0, lengths follow a capped geometric distribution."""
     is_short: bool = False
     """Whether completion lengths are drawn uniformly from 4 to 30 tokens instead of from a geometric distribution."""
     is_descending: bool = False
     """Whether only the first completion has `tokens` tokens, and each further one is one token shorter."""
+    mean_tokens: float = 1 / END_PROBABILITY
+    max_tokens: int = MAX_COMPLETION_TOKENS
+    """The mean and the cap of the geometric distribution."""
+    prompt_tokens: int = PROMPT_TOKENS
 
     def lengths(self) -> list[list[int]]:
         """Return the length of each completion, with shape [prompts][k]."""
@@ -185,7 +189,7 @@ class SyntheticBatch:
             return (self.tokens - self.is_descending * np.arange(self.prompts * self.k).reshape(shape)).tolist()
         if self.is_short:
             return rng.integers(4, 31, shape).tolist()
-        return np.minimum(rng.geometric(END_PROBABILITY, shape), MAX_COMPLETION_TOKENS).tolist()
+        return np.minimum(rng.geometric(1 / self.mean_tokens, shape), self.max_tokens).tolist()
 
     def batch(self) -> TrainingBatch:
         """Build a training batch with random tokens and random rewards of 0 or 1.
@@ -193,7 +197,9 @@ class SyntheticBatch:
         Every group has both rewards, so that the learner runs a forward and a backward pass on every completion.
         """
         rng = np.random.default_rng(self.seed + 1)
-        groups = tuple(random_group(number, lengths, rng) for number, lengths in enumerate(self.lengths()))
+        groups = tuple(
+            random_group(number, lengths, rng, self.prompt_tokens) for number, lengths in enumerate(self.lengths())
+        )
         rewards = np.array([rng.integers(0, 2, self.k) for _ in groups], dtype=np.float32)
         is_unanimous = rewards.min(axis=1) == rewards.max(axis=1)
         rewards[is_unanimous, 0] = 1 - rewards[is_unanimous, 0]
@@ -202,13 +208,15 @@ class SyntheticBatch:
 
     def num_tokens(self) -> int:
         """Count prompt and completion tokens, counting each prompt once per completion."""
-        return sum(PROMPT_TOKENS + tokens for lengths in self.lengths() for tokens in lengths)
+        return sum(self.prompt_tokens + tokens for lengths in self.lengths() for tokens in lengths)
 
 
-def random_group(group_id: int, lengths: Sequence[int], rng: np.random.Generator) -> RolloutGroup:
+def random_group(
+    group_id: int, lengths: Sequence[int], rng: np.random.Generator, prompt_tokens: int = PROMPT_TOKENS
+) -> RolloutGroup:
     """Build one prompt's completions from random tokens, with one completion for each value in `lengths`."""
     prompt, *tokens = (
-        rng.integers(FIRST_TOKEN, END_OF_TOKENS, count).astype(np.int32) for count in (PROMPT_TOKENS, *lengths)
+        rng.integers(FIRST_TOKEN, END_OF_TOKENS, count).astype(np.int32) for count in (prompt_tokens, *lengths)
     )
     return make_group(group_id, ["word" * length for length in lengths], tokens, prompt)
 

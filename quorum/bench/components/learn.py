@@ -138,11 +138,11 @@ class TimedStep(NamedTuple):
     """The duration of one learner step, and the sequences that the step trained on."""
 
     seconds: float
-    rows: list[Row]
+    micro_batches: list[tuple[Row, ...]]
 
     @property
     def tokens_per_second(self) -> float:
-        return sum(row.num_tokens for row in self.rows) / self.seconds
+        return sum(row.num_tokens for part in self.micro_batches for row in part) / self.seconds
 
 
 def time_steps(rank: Rank, work: SyntheticBatch) -> Iterator[TimedStep]:
@@ -154,12 +154,17 @@ def time_steps(rank: Rank, work: SyntheticBatch) -> Iterator[TimedStep]:
     """
     count = work.prompts * work.k
     for tokens in range(work.tokens, count - 1, -count):
-        batch = replace(work, tokens=tokens, is_descending=True).batch()
-        [plan], groups = plan_step(batch, rank.settings.config, rank.settings.device), dict(enumerate(batch.groups))
-        began = time.perf_counter()
-        rank.step(plan, groups)  # The result is copied to the host, so the device has finished.
-        seconds = time.perf_counter() - began
-        yield TimedStep(seconds, [row for share in plan.updates for part in share.micro_batches for row in part])
+        yield time_step(rank, replace(work, tokens=tokens, is_descending=True))
+
+
+def time_step(rank: Rank, work: SyntheticBatch) -> TimedStep:
+    """Train one step on `work`, and return its duration."""
+    batch = work.batch()
+    [plan], groups = plan_step(batch, rank.settings.config, rank.settings.device), dict(enumerate(batch.groups))
+    began = time.perf_counter()
+    rank.step(plan, groups)  # The result is copied to the host, so the device has finished.
+    seconds = time.perf_counter() - began
+    return TimedStep(seconds, [part for share in plan.updates for part in share.micro_batches])
 
 
 def matmul_rate(hidden: int, precision: str = "float32") -> float:

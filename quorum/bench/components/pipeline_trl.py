@@ -38,6 +38,7 @@ from ..harness import (
     sampler_dtype,
     take_step,
     training_loop,
+    user_hub_mode,
 )
 from ..models import SHAPES, prepare, small
 from ..results import Figures, Median
@@ -99,7 +100,6 @@ The workload `spread` has a 3.2M-parameter model and completions that average 77
 REAL_ON_GPU = Workload(
     SHAPES["qwen2.5-1.5b"], 64, 8, 512, (16,), (*_ONE_OF_EACH, "learner.precision=bfloat16"), is_large=True
 )
-TINY = Workload(SHAPES["tiny"], 2, 4, 16, (8,), _ONE_OF_EACH, is_large=True)
 
 
 def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:
@@ -126,7 +126,7 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     if isinstance(work.sizes, str):
         task = prepare_task(work.sizes, root, num_prompts, seed)
         words = list(task.overrides)
-        env["HF_HUB_OFFLINE"] = os.environ.get("HF_HUB_OFFLINE", "0")  # TRL starts first, so it downloads the model.
+        env |= user_hub_mode()  # TRL starts first, so it downloads the model.
     else:
         task = None
         words = prepare(root, work.sizes, num_prompts, seed, dtype=dtype, ends=not work.is_large, device=device)

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
-from quorum.data.model_files import load_tokenizer
 from quorum.orchestration.setup.resolve import resolve
 
 from ...errors import ConfigError
@@ -28,7 +27,7 @@ from .pipeline_natural import baseline_environment, natural_config, require_cpu
 from .pipeline_trl import TRY_SECONDS, figures
 from .plain_script import step_prompts
 from .trl_engine import TrlEngine
-from .trl_side import TrlWork, serve_trl
+from .trl_side import TrlWork, serve_trl, work_of_run
 
 ROWS = {"natural": (4, 8, 16), "gsm8k": (2, 4)}
 """The micro-batch sizes that TRL tries in each workload. The model for GSM8K needs more memory for each row."""
@@ -96,7 +95,8 @@ def measure_pair(config: RunConfig, rows: Sequence[int]) -> tuple[dict[str, Any]
         ours |= take_step(loop)
     ours |= {"peak_gib": max(memory), "rollout_seconds": ours["time/rollout_seconds"]}
     _report("Quorum", ours["time/step_seconds"], ours)
-    work = _trl_work(config, prompts)
+    engine = TrlEngine(config, "cpu", [seed for _, seed in prompts])
+    work = work_of_run(config, [tokens for tokens, _ in prompts], engine, "cpu")
     candidates = {str(size): {"rows": size, "bf16": config.learner.precision == "bfloat16"} for size in rows}
     best = _fastest(work, candidates) if len(rows) > 1 else str(rows[0])
     theirs = _measure_trl(work, candidates[best])
@@ -108,22 +108,6 @@ def _report(trainer: str, seconds: float, measured: Mapping[str, Any]) -> None:
     report_progress(
         f"{trainer} took {seconds:.1f} s, including {measured['rollout_seconds']:.1f} s for the rollout, "
         f"and used {measured['peak_gib']:.1f} GiB"
-    )
-
-
-def _trl_work(config: RunConfig, prompts: Sequence[tuple[list[int], int]]) -> TrlWork:
-    """Write Quorum's rendered prompts to a file, and describe the same work for TRL."""
-    tokenizer, path = load_tokenizer(config.model), config.run_path.with_name("trl.jsonl")
-    path.write_text("".join(json.dumps({"prompt": tokenizer.decode(tokens)}) + "\n" for tokens, _ in prompts))
-    return TrlWork(
-        model=config.model.path,
-        prompts=len(prompts),
-        k=config.rollout.completions_per_prompt,
-        learning_rate=config.learner.learning_rate,
-        data=str(path),
-        max_tokens=config.rollout.max_completion_tokens,
-        updates=config.learner.updates_per_step,
-        engine=TrlEngine(config, "cpu", [seed for _, seed in prompts]),
     )
 
 

@@ -14,6 +14,8 @@ from typing import Any
 
 import numpy as np
 
+from quorum.configs.schema import RunConfig
+from quorum.data.model_files import load_tokenizer
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.voting.extractors.last_number import extract_last_number
 
@@ -48,6 +50,23 @@ class TrlWork:
     updates: int = 1
     """The number of updates among which a rollout's prompts are divided. TRL calls each of them a step."""
     engine: TrlEngine | None = None
+
+
+def work_of_run(config: RunConfig, prompts: Sequence[list[int]], engine: TrlEngine, device: str) -> TrlWork:
+    """Write the token IDs of a Quorum run's prompts to a file as text, and describe the same work for TRL."""
+    tokenizer, path = load_tokenizer(config.model), config.run_path.with_name("trl.jsonl")
+    path.write_text("".join(json.dumps({"prompt": tokenizer.decode(tokens)}) + "\n" for tokens in prompts))
+    return TrlWork(
+        model=config.model.path,
+        prompts=config.rollout.prompts_per_step,
+        k=config.rollout.completions_per_prompt,
+        learning_rate=config.learner.learning_rate,
+        data=str(path),
+        max_tokens=config.rollout.max_completion_tokens,
+        device=device,
+        updates=config.learner.updates_per_step,
+        engine=engine,
+    )
 
 
 def serve_trl(
@@ -134,7 +153,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
 
     num_rows = work.prompts * work.k
     others = dict(settings)
-    rows = min(others.pop("rows"), num_rows)
+    rows = min(others.pop("rows"), num_rows // work.updates)
     usual: dict[str, Any] = dict(
         output_dir=f"{work.data or work.model}-trl",
         seed=work.seed,

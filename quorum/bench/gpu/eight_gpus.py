@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import model_sizes
+from quorum.orchestration.records.run_dir import read_info
 
 from ...api import train
 from ..models import prepare, small
+from ..results import Figures
 from .faults import settings
+from .run_figures import step_figures
+from .stage import StageJob
 
 NUM_GPUS = 8
 QWEN3_8B = model_sizes(4096, 12288, 36, 32, 8, 151936, model_type="qwen3", max_position_embeddings=40960)
@@ -24,11 +27,12 @@ OVERRIDES = (
 """The overrides of the preset `srt`. They state the layout, so that a failure cannot fall back to eight samplers."""
 
 
-def train_on_eight_gpus(root: Path, *, is_tiny: bool) -> Path:
-    """Train a model with random weights for a few steps, and return the run's directory."""
+def train_on_eight_gpus(job: StageJob) -> Figures:
+    """Train a model with random weights for a few steps, and count the restarts that may hide a failure."""
     import torch
 
-    sizes = small(512, 2) if is_tiny else SHORTENED
-    inputs = prepare(root, sizes, 256, seed=0, ends=False, device="cuda")
+    sizes = small(512, 2) if job.is_tiny else SHORTENED
+    inputs = prepare(job.root, sizes, 256, seed=0, ends=False, device="cuda")
     torch.cuda.empty_cache()  # The model was created on the GPU.
-    return train("srt", [*OVERRIDES, *inputs, f"run.dir={root / 'run'}"], live=False).path
+    run = train("srt", [*OVERRIDES, *inputs, f"run.dir={job.run_dir}"], live=False).path
+    return {"unplanned_restarts": read_info(run).incarnation, **step_figures(read_metrics(run).to_pylist())}

@@ -1,4 +1,4 @@
-"""Tests for `make gpu-check` that stop, resume and crash a training run while it fills the GPU's memory."""
+"""Tests for `make gpu-check` that stop, resume and crash a training run."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pathlib import Path
 from quorum.configs.load import load_config
 from quorum.orchestration.cluster.actors import ActorsRequest, RunActors, open_run_actors
 from quorum.orchestration.cluster.gpus import Gpu, cuda_devices
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.checkpoint import checkpoint_steps
@@ -25,12 +26,26 @@ from ...errors import Interrupted, ResourceError
 from ...utils.signals import StopSignals
 from ..models import SHAPES, prepare
 from ..results import Figures
+from .run_figures import step_figures
+from .stage import StageJob
 
 CANDIDATES = ("qwen2.5-7b", "qwen2.5-3b", "qwen2.5-1.5b", "qwen2.5-0.5b")
 """The model architectures that the test run can use, from largest to smallest."""
 NUM_STEPS = 3
 POLL_SECONDS = 0.005
 MEMORY_POLL_SECONDS = 1.0
+_TOY_RUN = (
+    *("run.num_steps=5", "run.safe_mode=never", "rollout.num_samplers=1", "learner.num_ranks=1"),
+    *("rollout.prompts_per_step=16", "voting.equivalence=exact", "evaluation.data=[]"),
+    *("report.tensorboard=false", "report.audit=false"),
+)
+_TOY_ON_GPU = (
+    *("cluster.colocate=true", "rollout.dtype=bfloat16", "learner.precision=bfloat16"),
+    "rollout.engine.options.gpu_memory_utilization=0.05",
+    f"rollout.engine.options.kv_cache_memory_bytes={2**28}",
+    # The engine starts three times. Other stages test compilation and CUDA graphs, which slow down each start.
+    "rollout.engine.options.enforce_eager=true",
+)
 
 
 def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
@@ -142,43 +157,57 @@ def _gpu_fill() -> Iterator[list[float]]:
         is_over.set()
 
 
-def train_through_faults(root: Path, device: str, *, is_tiny: bool, is_wide: bool) -> Figures:
-    """Train in `root / "run"` while injecting faults, and return measurements of how the run recovered.
+def recover_toy_model(job: StageJob) -> Figures:
+    """Inject the faults into a short run of the demo's model, which leaves nearly all GPU memory to other programs."""
+    overrides = [*_TOY_RUN, f"cluster.device={job.device}", *(_TOY_ON_GPU if job.device == "cuda" else ())]
+    return _train_through_faults(job.run_dir, "guessing", overrides, _generates_after_first_step)
 
-    The run is stopped by SIGTERM during generation and then resumed. Next, its vLLM engine is killed.
+
+def recover_large_model(job: StageJob, *, is_wide: bool = False) -> Figures:
+    """Inject the faults into a run of the preset `srt`, with the largest model that fits.
 
     By default, the sampler and the learner share one GPU, and the engine is killed during generation. With `is_wide`,
     each of them has two GPUs, and the engine is killed during a weight transfer.
+    """
+    overrides = settings(job.device, is_tiny=job.is_tiny, is_wide=is_wide)
+    name = "tiny" if job.is_tiny else largest_shape(overrides, cuda_devices()[0], 4 if is_wide else 1)
+    overrides += prepare(job.root, SHAPES[name], 256, seed=0, ends=False, device=job.device)
+    if job.device == "cuda":
+        import torch
+
+        torch.cuda.empty_cache()  # The model was created on the GPU.
+    is_kill_due = _receives_after_first_step if is_wide else _generates_after_first_step
+    with _gpu_fill() as fill:
+        figures = _train_through_faults(job.run_dir, "srt", overrides, is_kill_due)
+    return {"model": name, "gpu_fill": max(fill, default=0.0), **figures}
+
+
+def _generates_after_first_step(sampler: SamplerHandle) -> bool:
+    return sampler.version >= 1 and not sampler.is_idle
+
+
+def _receives_after_first_step(sampler: SamplerHandle) -> bool:
+    return sampler.version >= 1 and sampler.is_in_transfer
+
+
+def _train_through_faults(
+    run: Path, preset: str, overrides: Sequence[str], is_kill_due: Callable[[SamplerHandle], bool]
+) -> Figures:
+    """Stop a run by SIGTERM during generation, resume it, and kill its vLLM engine. Measure how it recovered.
 
     The result includes the number of process restarts. A run recovers from an out-of-memory error by restarting the
     process, so an extra restart may be the only sign of such an error.
     """
-    overrides, run = settings(device, is_tiny=is_tiny, is_wide=is_wide), root / "run"
-    name = "tiny" if is_tiny else largest_shape(overrides, cuda_devices()[0], 4 if is_wide else 1)
-    overrides += [*prepare(root, SHAPES[name], 256, seed=0, ends=False, device=device), f"run.dir={run}"]
-    if device == "cuda":
-        import torch
-
-        torch.cuda.empty_cache()  # The model was created on the GPU.
-
-    def generates_after_first_step(sampler: SamplerHandle) -> bool:
-        return sampler.version >= 1 and not sampler.is_idle
-
-    def receives_after_first_step(sampler: SamplerHandle) -> bool:
-        return sampler.version >= 1 and sampler.is_in_transfer
-
-    stop = Saboteur(generates_after_first_step, lambda _: os.kill(os.getpid(), signal.SIGTERM))
-    crash = Saboteur(receives_after_first_step if is_wide else generates_after_first_step, _kill_engine)
-    with _gpu_fill() as fill:
-        with suppress(Interrupted):
-            train("srt", overrides, live=False, open_stack=stop.open_stack)
-        saved_steps = max(checkpoint_steps(run), default=0)
-        train(resume=run, live=False, open_stack=crash.open_stack)
+    stop = Saboteur(_generates_after_first_step, lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    crash = Saboteur(is_kill_due, _kill_engine)
+    with suppress(Interrupted):
+        train(preset, [*overrides, f"run.dir={run}"], live=False, open_stack=stop.open_stack)
+    saved_steps = max(checkpoint_steps(run), default=0)
+    num_steps = train(resume=run, live=False, open_stack=crash.open_stack).num_steps
     learner_restarts = read_info(run).incarnation - 1  # The resume is the first new incarnation.
     return {
-        "model": name,
-        "gpu_fill": max(fill, default=0.0),
-        "steps_after_resume": NUM_STEPS - saved_steps if saved_steps else 0,
+        "steps_after_resume": num_steps - saved_steps if saved_steps else 0,
         "killed_samplers": crash.num_lost_samplers,
         "unplanned_restarts": learner_restarts + stop.num_lost_samplers + max(0, crash.num_lost_samplers - 1),
+        **step_figures(read_metrics(run).to_pylist()),
     }

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import islice
-from pathlib import Path
 from statistics import median
 from typing import Any
 from unittest import mock
@@ -16,11 +15,12 @@ from quorum.learner.batching import plan_step
 from ..harness import learner_config
 from ..models import SHAPES, SyntheticBatch, save_model
 from ..results import Figures
+from .stage import StageJob
 
 _COORDINATOR = "deepspeed.runtime.zero.partitioned_param_coordinator.PartitionedParameterCoordinator"
 
 
-def compare_kernels(root: Path, device: str, is_tiny: bool) -> Figures:
+def compare_kernels(job: StageJob) -> Figures:
     """Measure how much the fused output layer and FlashAttention 4 each speed up a ZeRO-3 step of Qwen2.5-1.5B.
 
     Every timed step has new sequence lengths. One further batch runs with and without these kernels. The learning rate
@@ -34,8 +34,9 @@ def compare_kernels(root: Path, device: str, is_tiny: bool) -> Figures:
 
     from ..components.learn import open_rank, time_steps
 
-    name, length = ("tiny", 120) if is_tiny else ("qwen2.5-1.5b", 8000)
-    model = save_model(root / "model", SHAPES[name], dtype="bfloat16", device=device)
+    device = job.device
+    name, length = ("tiny", 120) if job.is_tiny else ("qwen2.5-1.5b", 8000)
+    model = save_model(job.root / "model", SHAPES[name], dtype="bfloat16", device=device)
     section: dict[str, Any] = {"zero_stage": 3, "gradient_checkpointing": True, "learning_rate": 0.0}
     section |= {"flash_attention_4": True, "entropy_coefficient": 0.01}  # The bonus exercises the entropy's gradient.
     config = learner_config(model, rollout={"max_completion_tokens": length}, **section)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from typing import Any
 
-from quorum.bench.gpu.stages import ROOT
+from quorum.bench.gpu.stage import ROOT
 from quorum.learner.model.layer_memory import LayerMemory
 from scripts.model_table import MODELS, row
 
