@@ -56,7 +56,7 @@ lock-check: setup ## Check that the lock files contain only pins and resolve on 
 bundle: setup ## Build an offline installer for a GPU machine (ARGS="--list" or ARGS="--verify")
 	@$(BIN)/python scripts/bundle.py $(ARGS)
 
-gpu-check: ## Run GPU tests and benchmarks in resumable stages (python3, or PYTHON=...; ARGS="--list")
+gpu-check: ## Check a first run, recovery and speed on a GPU (python3, or PYTHON=...; ARGS=--list or --all)
 	@$${PYTHON:-python3} -m quorum.bench.gpu_check $(ARGS)
 
 rehearse-gpu: ## Simulate the GPU code path without a GPU (installs 9 GB; ARGS="--only qwen2.5-7b")

@@ -74,7 +74,7 @@ def main() -> int:
         "tiny": options.tiny,
     }
     if options.device == "cuda" and not place["gpus"]:
-        raise ResourceError("nvidia-smi shows no GPU. Use --device cpu --tiny to try the stages with tiny models.")
+        raise ResourceError("No GPU was found. Use --device cpu --tiny to try the stages with tiny models.")
     refuse_unsupported_versions()
     names = options.only or [name for name, stage in STAGES.items() if stage.is_default or options.all]
     return run_stages(names, place, options)

@@ -220,10 +220,6 @@ USED = {
                 causal, window_size, ...)
         """,
     },
-    "quorum/bench/gpu/stages.py": {
-        "vllm.benchmarks.datasets.SampleRequest": "prompt prompt_len expected_output_len",
-        "vllm.benchmarks.throughput": "run_vllm(requests, n, engine_args, do_profile, warmup_requests, ...)",
-    },
 }
 """For each of Quorum's files, the vLLM modules and classes that it uses, each with the members that it uses.
 

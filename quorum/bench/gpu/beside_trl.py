@@ -27,7 +27,7 @@ from ..results import Figures
 from .run_figures import GIB, Row, print_step, run_figures
 from .stage import LIMIT_SECONDS, StageJob
 from .trl_steps import serve_trl_steps
-from .workloads import GSM8K_BATCH, TINY, pretrained_inputs, random_overrides, random_workload
+from .workloads import GSM8K_BATCH, TINY, pretrained_inputs, random_overrides, random_workload, timed_run_overrides
 
 NUM_STEPS = 3
 """One warm-up step and two timed ones."""
@@ -134,13 +134,8 @@ def _receive_steps(trainer: BenchProcess) -> Iterator[Row]:
 
 
 def _time_quorum(job: StageJob, workload: Sequence[str]) -> Mapping[str, Any]:
-    overrides = [
-        *workload,
-        f"run.dir={job.run_dir}",
-        f"run.num_steps={NUM_STEPS + 1}",  # A run's last step has an extra check of the weights.
-        "evaluation.data=[]",
-        "cluster.num_gpus=1" if job.device == "cuda" else "cluster.device=cpu",
-    ]
+    length = f"run.num_steps={NUM_STEPS + 1}"  # A run's last step has an extra check of the weights.
+    overrides = [*workload, *timed_run_overrides(job), length]
     arguments = (overrides, job.run_dir, job.device)
     with BenchProcess("Quorum", serve_quorum, *arguments, env=user_hub_mode(), log=job.logs / "quorum.log") as quorum:
         list(_receive_steps(quorum))

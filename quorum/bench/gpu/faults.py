@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -26,14 +25,13 @@ from ...errors import Interrupted, ResourceError
 from ...utils.signals import StopSignals
 from ..models import SHAPES, prepare
 from ..results import Figures
-from .run_figures import step_figures
+from .run_figures import Row, step_figures
 from .stage import StageJob
 
 CANDIDATES = ("qwen2.5-7b", "qwen2.5-3b", "qwen2.5-1.5b", "qwen2.5-0.5b")
 """The model architectures that the test run can use, from largest to smallest."""
 NUM_STEPS = 3
 POLL_SECONDS = 0.005
-MEMORY_POLL_SECONDS = 1.0
 _TOY_RUN = (
     *("run.num_steps=5", "run.safe_mode=never", "rollout.num_samplers=1", "learner.num_ranks=1"),
     *("rollout.prompts_per_step=16", "voting.equivalence=exact", "evaluation.data=[]"),
@@ -75,6 +73,11 @@ def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
         *(f"run.num_steps={NUM_STEPS}", "checkpoint.keep=1", "sync.verify_every=1", "deadlines.sync_seconds=60"),
         *("report.tensorboard=false", "report.audit=false", "run.safe_mode=never"),
     ]
+
+
+def toy_settings(device: str) -> list[str]:
+    """Return the overrides that turn the preset `guessing` into a short test run on one device."""
+    return [*_TOY_RUN, f"cluster.device={device}", *(_TOY_ON_GPU if device == "cuda" else ())]
 
 
 def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
@@ -134,33 +137,16 @@ def _kill_engine(sampler: SamplerHandle) -> None:
             process.kill()
 
 
-@contextmanager
-def _gpu_fill() -> Iterator[list[float]]:
-    """Sample GPU memory use every second, and yield the list of samples.
-
-    Each sample is the fraction of memory in use on the fullest GPU.
-    """
-    readings: list[float] = []
-    is_over = threading.Event()
-    query = ["nvidia-smi", "--query-gpu=memory.used,memory.total", "--format=csv,noheader,nounits"]
-
-    def watch() -> None:
-        while not is_over.wait(MEMORY_POLL_SECONDS):
-            rows = subprocess.run(query, capture_output=True, text=True, timeout=30, check=True).stdout.splitlines()
-            readings.append(max(float(used) / float(total) for used, total in (row.split(",") for row in rows)))
-
-    if cuda_devices():
-        threading.Thread(target=watch, daemon=True).start()
-    try:
-        yield readings
-    finally:
-        is_over.set()
+def gpu_fill(rows: Sequence[Row], gpu: Gpu) -> float:
+    """Return the largest fraction of a GPU's memory that was in use during the steps `rows`, or 0 if it is unknown."""
+    metrics = ("gpu/rollout_memory_bytes", "gpu/learn_memory_bytes")
+    peak = max(row.get(metric) or 0.0 for row in rows for metric in metrics)
+    return float(peak / gpu.num_bytes) if gpu.num_bytes else 0.0
 
 
 def recover_toy_model(job: StageJob) -> Figures:
     """Inject the faults into a short run of the demo's model, which leaves nearly all GPU memory to other programs."""
-    overrides = [*_TOY_RUN, f"cluster.device={job.device}", *(_TOY_ON_GPU if job.device == "cuda" else ())]
-    return _train_through_faults(job.run_dir, "guessing", overrides, _generates_after_first_step)
+    return _train_through_faults(job.run_dir, "guessing", toy_settings(job.device), _generates_after_first_step)
 
 
 def recover_large_model(job: StageJob, *, is_wide: bool = False) -> Figures:
@@ -177,9 +163,9 @@ def recover_large_model(job: StageJob, *, is_wide: bool = False) -> Figures:
 
         torch.cuda.empty_cache()  # The model was created on the GPU.
     is_kill_due = _receives_after_first_step if is_wide else _generates_after_first_step
-    with _gpu_fill() as fill:
-        figures = _train_through_faults(job.run_dir, "srt", overrides, is_kill_due)
-    return {"model": name, "gpu_fill": max(fill, default=0.0), **figures}
+    figures = _train_through_faults(job.run_dir, "srt", overrides, is_kill_due)
+    fill = gpu_fill(read_metrics(job.run_dir).to_pylist(), cuda_devices()[0]) if job.device == "cuda" else 0.0
+    return {"model": name, "gpu_fill": fill, **figures}
 
 
 def _generates_after_first_step(sampler: SamplerHandle) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorum.orchestration.driver.callbacks import Step
+from quorum.orchestration.monitoring.account import read_account
 from quorum.orchestration.records.start_times import StartTimes
 
 from ...analysis.report.summary import closing
@@ -22,7 +23,7 @@ def first_run(job: StageJob) -> Figures:
     A callback ends the run, because Quorum would choose another batch if `run.num_steps` were set.
     """
     model, data = pretrained_inputs(job)
-    places = [f"run.dir={job.run_dir}", f"cluster.device={job.device}"]
+    places = [f"run.dir={job.run_dir}", *(["cluster.device=cpu"] if job.device == "cpu" else [])]
     rows: list[Row] = []
 
     def record(step: Step) -> None:
@@ -35,8 +36,11 @@ def first_run(job: StageJob) -> Figures:
     overrides = with_options(None, places, model=model, data=data)
     result = train(None, overrides, callbacks=[record], live=False, times=StartTimes.of_process())
     print(closing(result.path))
+    account = read_account(result.path)
     return {
         **run_figures(result.path, rows, job.device),
         "num_exported_weight_files": len(list(result.model.glob("*.safetensors"))),
         "run_seconds": result.seconds,
+        "gpu_hours": account.gpu_hours,
+        **{f"{part}_share_of_run": share for part, share in account.shares.items()},
     }

@@ -23,7 +23,7 @@ from ..models import PROMPT_TOKENS, SHAPES, SyntheticBatch, save_model
 from ..results import Figures
 from .run_figures import GIB
 from .stage import StageJob
-from .workloads import random_overrides, random_workload
+from .workloads import random_overrides, random_workload, timed_run_overrides
 
 TIMED_STEPS = 3
 H100_FLOPS = 989e12
@@ -35,14 +35,15 @@ def mfu_of_defaults(job: StageJob) -> Figures:
     workload = random_workload(job)
     batch = workload.batch
     assert workload.mean_tokens is not None
-    machine = "cluster.num_gpus=1" if job.device == "cuda" else "cluster.device=cpu"
-    run = resolve(None, [*random_overrides(workload, job), f"run.dir={job.run_dir}", "evaluation.data=[]", machine])
+    run = resolve(None, [*random_overrides(workload, job), *timed_run_overrides(job)])
     run.require_complete()
     # The synthetic completions have no true log-probabilities, so a second update would clip all their ratios.
     prompts = batch.prompts // batch.updates
     one_update = {"rollout.prompts_per_step": prompts, "learner.updates_per_step": 1, "learner.num_ranks": 1}
-    lengths = {"mean_tokens": workload.mean_tokens, "max_tokens": batch.max_tokens}
-    work = SyntheticBatch(prompts, batch.k, prompt_tokens=int(median(workload.prompt_tokens)), **lengths)
+    prompt_tokens = int(median(workload.prompt_tokens))
+    work = SyntheticBatch(
+        prompts, batch.k, mean_tokens=workload.mean_tokens, max_tokens=batch.max_tokens, prompt_tokens=prompt_tokens
+    )
 
     def time_steps(rank: Rank) -> Iterator[learn.TimedStep]:
         return (learn.time_step(rank, replace(work, seed=seed)) for seed in count())

@@ -27,6 +27,11 @@ from ..results import Figures
 
 GIB = 2**30
 Row = Mapping[str, Any]
+_GPU_METRICS = {
+    "mfu": "learn/mfu_share",
+    "rollout_utilization": "gpu/rollout_utilization_share",
+    "learn_utilization": "gpu/learn_utilization_share",
+}
 _KERNELS_IN_USE = re.compile(r"These kernels passed their checks and are in use: (.*)\.")
 _KERNEL_FALLBACK = re.compile(r"The learner cannot use (.*?), so ")
 _ENGINE_BACKENDS = re.compile(r"uses these back ends\. (.*)")
@@ -93,9 +98,8 @@ def speed_figures(rows: Sequence[Row]) -> dict[str, float]:
         "completion_tokens_mean": mean_of("rollout/completion_tokens_mean"),
         "trained_token_share": computed / tokens,
     }
-    if all("learn/mfu_share" in row for row in rows):
-        figures["mfu"] = mean_of("learn/mfu_share")
-    return figures
+    measured = {name: metric for name, metric in _GPU_METRICS.items() if all(metric in row for row in rows)}
+    return figures | {name: mean_of(metric) for name, metric in measured.items()}
 
 
 def fast_path_figures(config: RunConfig, log: str) -> Figures:
@@ -112,8 +116,16 @@ def fast_path_figures(config: RunConfig, log: str) -> Figures:
 
 
 def memory_figures(rows: Sequence[Row]) -> Figures:
-    """Return the peak memory of the learner's and the sampler's tensors. An unmeasured side is omitted."""
-    metrics = {"learner_gib": "learn/peak_memory_bytes", "sampler_gib": "rollout/peak_memory_bytes"}
+    """Return the peak memory of the learner's and the sampler's tensors, and of all processes on the GPU.
+
+    A value that the run did not measure is omitted.
+    """
+    metrics = {
+        "learner_gib": "learn/peak_memory_bytes",
+        "sampler_gib": "rollout/peak_memory_bytes",
+        "gpu_in_rollout_gib": "gpu/rollout_memory_bytes",
+        "gpu_in_learning_gib": "gpu/learn_memory_bytes",
+    }
     peaks = {name: max(row.get(metric, 0.0) for row in rows) for name, metric in metrics.items()}
     return {name: peak / GIB for name, peak in peaks.items() if peak}
 

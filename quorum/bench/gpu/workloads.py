@@ -113,6 +113,12 @@ def random_overrides(work: RandomWorkload, job: StageJob) -> list[str]:
     ]
 
 
+def timed_run_overrides(job: StageJob) -> list[str]:
+    """Return the overrides of a run that uses one GPU and does not evaluate."""
+    machine = "cluster.num_gpus=1" if job.device == "cuda" else "cluster.device=cpu"
+    return [f"run.dir={job.run_dir}", machine, "evaluation.data=[]"]
+
+
 def cached_model(work: RandomWorkload, device: str) -> Path:
     """Return the directory of the workload's model, and create it if it is missing.
 

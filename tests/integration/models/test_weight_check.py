@@ -10,7 +10,8 @@ from safetensors.torch import load_file, save_file
 
 from quorum import read_metrics
 from quorum.bench.gpu.random_start import sync_to_random_sampler
-from quorum.bench.gpu.stages import STAGES, is_met
+from quorum.bench.gpu.stage import is_met
+from quorum.bench.gpu.stages import STAGES
 from quorum.bench.models import save_tokenizer, write_prompts
 from quorum.configs.load import load_config
 from quorum.orchestration.records.checkpoint import checkpoint_steps

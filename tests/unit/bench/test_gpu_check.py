@@ -21,8 +21,10 @@ from quorum.bench.components import learn
 from quorum.bench.gpu import eight_gpus
 from quorum.bench.gpu import faults as gpu_faults
 from quorum.bench.gpu import kernels as gpu_kernels
-from quorum.bench.gpu import stages as gpu_stages
-from quorum.bench.gpu.stages import ROOT, STAGES, Stage, is_met, step_figures
+from quorum.bench.gpu import mfu as gpu_mfu
+from quorum.bench.gpu.run_figures import step_figures
+from quorum.bench.gpu.stage import ROOT, Stage, StageJob, StageOptions, is_met
+from quorum.bench.gpu.stages import STAGES
 from quorum.bench.gpu_check import code_hash
 from quorum.bench.models import SyntheticBatch
 from quorum.configs.load import load_config
@@ -49,7 +51,7 @@ from quorum.orchestration.cluster.gpus import Gpu
 
 HERE = Path(__file__).parent
 
-def measure(name, root, device, is_tiny):
+def measure(name, job):
     with open(HERE / "ran", "a") as file:
         file.write(name + "\\n")
     if name == "hang":
@@ -57,13 +59,17 @@ def measure(name, root, device, is_tiny):
         (HERE / "pids.new").write_text(f"{os.getpid()} {away.pid}")
         os.replace(HERE / "pids.new", HERE / "pids")
         time.sleep(600)
+    job.run_dir.mkdir()
+    (job.run_dir / "run.log").write_text(f"model {job.options.model}")
     if name == "fail":
+        job.save({"speed": 3.0})
         sys.exit("out of luck")
     return {"speed": 2.0 if name == "fast" else 0.5}
 
 def stage(name, min_gpus=1):
     about = ("about", lambda *given: measure(name, *given), ("speed >= 1",))
-    return gpu_stages.Stage(*about, usual_seconds=1.0, min_gpus=min_gpus)
+    kind = {"is_default": name == "fast", "reads_inputs": name == "slow"}
+    return gpu_stages.Stage(*about, usual_seconds=1.0, min_gpus=min_gpus, **kind)
 
 STAGES = {name: stage(name) for name in ("fast", "slow", "fail", "hang")} | {"wide": stage("wide", 4)}
 
@@ -122,10 +128,35 @@ def test_bounds_decide_the_exit_code_and_finished_stages_are_not_repeated(
     assert found["fast"]["figures"] == {"speed": 2.0}
     assert found["wide"]["why"] == "needs 4 GPUs, this machine has 1"
     assert "out of luck" in str(found["fail"]["output_tail"])
+    assert found["fail"]["figures"] == {"speed": 3.0} and found["fail"]["bounds"] == []
+    assert (tmp_path / "r.logs/fail/run.log").is_file()
     check("fail", "slow", "--keep-failures")
     assert ran(tmp_path) == ["fast", "slow", "fail"]
     check("fail", "slow")
     assert ran(tmp_path) == ["fast", "slow", "fail", "fail"]
+
+
+@pytest.mark.slow
+def test_another_model_repeats_only_the_stages_that_read_it(tmp_path: Path, check: Check) -> None:
+    check("fast", "slow")
+    check("fast", "slow", "--model=other")
+    assert ran(tmp_path) == ["fast", "slow", "slow"]
+    assert (tmp_path / "r.logs/slow/run.log").read_text() == "model other"
+
+
+@pytest.mark.parametrize(("words", "names"), [((), ["fast"]), (("--all",), ["fast", "slow", "fail", "hang", "wide"])])
+def test_only_the_default_stages_run_unless_all_are_requested(
+    words: tuple[str, ...], names: list[str], tmp_path: Path, check: Check, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorum.bench.gpu_check._run", lambda *_: {"outcome": "passed"})
+    assert check(*words) == 0
+    assert list(stages(tmp_path)) == names
+
+
+def test_missing_data_file_is_reported_before_any_stage(tmp_path: Path, check: Check) -> None:
+    with pytest.raises(DataError, match="nowhere.jsonl"):
+        check("fast", f"--data={tmp_path / 'nowhere.jsonl'}")
+    assert not (tmp_path / "ran").exists()
 
 
 @pytest.mark.slow
@@ -202,7 +233,7 @@ class RecordingRank:
         return ()
 
 
-@pytest.mark.parametrize("name", [name for name in STAGES if name.startswith(("kernels", "mfu"))])
+@pytest.mark.parametrize("name", [name for name in STAGES if name.startswith(("kernels", "mfu-7b"))])
 def test_every_timed_micro_batch_has_a_new_length(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A kernel that is compiled for each length costs nothing when a length is repeated."""
     pytest.importorskip("transformers")
@@ -220,9 +251,9 @@ def test_every_timed_micro_batch_has_a_new_length(name: str, tmp_path: Path, mon
     monkeypatch.setattr(learn, "matmul_rate", lambda hidden: 1.0)
     monkeypatch.setattr(learn, "time", SimpleNamespace(perf_counter=clock))
     monkeypatch.setattr(gpu_kernels, "count_prefetch_resets", lambda: nullcontext(mock.Mock()))
-    for module in (gpu_stages, gpu_kernels):
+    for module in (gpu_mfu, gpu_kernels):
         monkeypatch.setattr(module, "save_model", lambda directory, *_, **__: directory)
-    STAGES[name].measure(tmp_path, "cpu", False)
+    STAGES[name].measure(StageJob(StageOptions("cpu"), tmp_path, tmp_path, print))
     steps = ranks[0][0].lengths
     uses = Counter(length for step in steps for length in step)
     timed_steps = [steps[number] for number in timed[::2]]
@@ -270,7 +301,7 @@ def test_eight_gpu_stage_has_the_layout_that_auto_chooses_for_qwen3_8b(tmp_path:
 
 
 def test_eight_gpu_stage_runs_only_on_eight_gpus() -> None:
-    obstacle, gpu = gpu_stages.STAGES["eight-gpus"].obstacle, {"memory": "81559 MiB"}
+    obstacle, gpu = STAGES["eight-gpus"].obstacle, {"memory": "81559 MiB"}
     assert not obstacle("cuda", [gpu] * 8) and "needs 8 GPUs" in obstacle("cuda", [gpu] * 4) and obstacle("cpu", [])
 
 
