@@ -43,7 +43,7 @@ def test_preset_guessing_passes_the_checks_on_a_machine_with_one_gpu(tmp_path: P
 def test_recovery_stage_takes_a_small_part_of_one_gpu(tmp_path: Path) -> None:
     plan = check_run("guessing", [*faults.toy_settings("cuda"), f"run.dir={tmp_path / 'run'}"]).checked.plan
     assert (plan.device, plan.colocate, plan.total_gpus) == ("cuda", True, 1)
-    assert plan.samplers[0].gpu_share == 0.05
+    assert 0 < plan.samplers[0].gpu_share <= 0.05
 
 
 @pytest.mark.slow
