@@ -82,8 +82,8 @@ HOST_TOKEN_SECONDS = 16e-6
 """The measured time that a sampler's Python thread spends on each generated token. More GPUs do not divide it."""
 SCHEDULER_TOKEN_SECONDS = 24e-6
 """The measured time that vLLM's scheduler spends on each token. It overlaps with a pass, but caps the rate."""
-HOST_GROUP_SECONDS = 1.7e-3
-"""The time per prompt for which the GPUs wait for the host, from `scripts.benchmarks.host_wait` on a fast CPU."""
+HOST_GROUP_SECONDS, HOST_SAMPLER_SECONDS = 1.2e-3, 45e-3
+"""The time per prompt and per sampler for which the GPUs wait for the host, from `scripts.benchmarks.host_wait`."""
 HOST_CALL_SECONDS = 0.3e-3
 """The time of one call from rank 0 to a colocated sampler, in the same benchmark. Each bucket of weights needs one."""
 ALL_REDUCE_SECONDS = 15e-6
@@ -112,7 +112,7 @@ class Fitted(NamedTuple):
     """The bytes per second at which new weights are packed and loaded into an engine."""
 
 
-FITTED = Fitted(layer_seconds=47e-6, learner_efficiency=0.35, expert_cost=1.7, load_bandwidth=5.4e9)
+FITTED = Fitted(layer_seconds=64e-6, learner_efficiency=0.35, expert_cost=1.7, load_bandwidth=5.3e9)
 
 
 class Rates(Section):
@@ -273,7 +273,9 @@ def host_seconds(config: RunConfig, shape: ModelShape) -> float:
     sends_buckets = config.cluster.colocate and config.sync.lora == "merged"
     num_buckets = math.ceil(width * shape.num_parameters / (config.sync.bucket_mib << 20)) if sends_buckets else 0
     num_calls = num_buckets * config.rollout.num_started
-    return HOST_GROUP_SECONDS * config.rollout.prompts_per_step + HOST_CALL_SECONDS * num_calls
+    for_groups = HOST_GROUP_SECONDS * config.rollout.prompts_per_step
+    for_samplers = HOST_SAMPLER_SECONDS * config.rollout.num_started
+    return for_groups + for_samplers + HOST_CALL_SECONDS * num_calls
 
 
 # ---- Measured rates
