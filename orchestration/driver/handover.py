@@ -24,6 +24,7 @@ class Handover:
         self._escalates = escalates
         self._clock = clock
         self._pool = actors.pool if actors.plan.engines_sleep else None
+        self._colocated = actors.pool if actors.plan.colocate and actors.plan.num_ranks else None
         self._offloads = actors.plan.offloads_learner
         self._has_warned = False
         # Whether the engines have slept since they last received weights.
@@ -52,6 +53,9 @@ class Handover:
         if self._pool is not None:
             with self._clock.phase("sleep"):
                 self._pool.sleep(check)
+        elif self._colocated is not None:  # A starting engine measures the free memory, even if it will stay awake.
+            with self._clock.phase("sync"):
+                self._colocated.finish_starting(check)
 
     def to_samplers(self, weights: Weights, version: int) -> dict[str, float]:
         """Make the samplers ready to generate with the learner's weights, which have the number `version`.

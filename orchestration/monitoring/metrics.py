@@ -5,9 +5,9 @@ A run logs only metrics whose names are registered here.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -232,6 +232,11 @@ METRICS: dict[str, MetricSpec] = {
 }
 """Maps each metric name to its unit and description."""
 _REWARD_TERM = MetricSpec("value", "Mean of one reward term over the completions to which the term applies")
+
+
+def handover_seconds(row: Mapping[str, Any]) -> float:
+    """Return the total time of a step's `HANDOVER_PARTS`. Steps from an older release have only the sync."""
+    return sum(row.get(f"time/{part}_seconds") or 0.0 for part in HANDOVER_PARTS)
 
 
 def find_metric(name: str) -> MetricSpec | None:

@@ -262,7 +262,7 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
         samplers=tuple(limited(one, colocate=plan.colocate) for one in plan.samplers),
         teachers=tuple(limited(one, colocate=False) if receives_weights else one for one in plan.teachers),
         offloads_learner=shared.offloads_learner,
-        rank_gpu_share=shared.rank_share,
+        rank_gpu_share=shared.rank_share if is_size_certain else None,
     )
 
 

@@ -29,7 +29,7 @@ from quorum.rollout.cost import (
 )
 
 from ..cluster.forecast import MIN_GAIN, Forecast, rollout_model
-from ..monitoring.metrics import HANDOVER_PARTS, read_metrics
+from ..monitoring.metrics import handover_seconds, read_metrics
 from ..records.run_config import stored_config
 from ..records.run_dir import resolve_run
 from ..records.run_reader import RunReader
@@ -319,16 +319,12 @@ def rates_of_run(path: Path) -> Rates:
         sampler_tokens_per_second=median(busy_rate(row, overlaps=overlaps) for row in rows),
         learner_tokens_per_second=median(row["learn/tokens_per_second"] / config.learner.num_ranks for row in rows),
         mean_completion_tokens=median(row["rollout/completion_tokens_mean"] for row in rows),
-        sync_seconds=median(map(_handover_seconds, rows)),
+        sync_seconds=median(map(handover_seconds, rows)),
         source=f"measured by {path}: medians of {len(rows)} steps",
         length_limit=sample.length_limit(config) if sample else None,
         tensor_parallel_size=None if config.rollout.fleet else config.rollout.tensor_parallel_size,
         **measured_cost(rows),
     )
-
-
-def _handover_seconds(row: Mapping[str, Any]) -> float:
-    return sum(row.get(f"time/{phase}_seconds") or 0.0 for phase in HANDOVER_PARTS)
 
 
 def measured_cost(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

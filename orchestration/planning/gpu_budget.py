@@ -36,8 +36,11 @@ SAFE_COLOCATED_SHARE, SAFE_DEDICATED_SHARE = 0.5, 0.8
 """The fraction of a GPU that an engine takes in safe mode, unless its model needs more."""
 SAFE_SEQUENCES = 8
 """In safe mode, a KV cache for this many sequences of maximum length is enough to do without sleep or offload."""
-LEARNER_FACTOR, SAFE_LEARNER_FACTOR = 1.05, 1.5
-"""An awake engine leaves this multiple of the rank's estimated peak memory free, without and in safe mode."""
+LEARNER_FACTOR, SAFE_LEARNER_FACTOR = 1.2, 1.5
+"""An awake engine leaves this multiple of the rank's estimated peak memory free, without and in safe mode.
+
+The estimate has been off by up to 12%, and a rank that runs out of memory cannot take any from such an engine.
+"""
 AWAKE_CACHE_SHARE = 0.5
 """An engine stays awake if its cache then holds this fraction of a step's sequences at their maximum length.
 
@@ -142,9 +145,10 @@ def sampler_memory(
     wanted = own_share * device_bytes if own_share and not own_cache else fixed_bytes + (own_cache or step_cache)
     is_automatic = not own_share and not own_cache and not is_safe
     least_awake = fixed_bytes + max(AWAKE_CACHE_SHARE * step_cache, least_cache) if is_automatic else wanted
-    may_stay_awake = is_colocated(config) and (is_size_certain or is_safe)
+    claimed = (own_share or 0.0) * device_bytes  # vLLM starts only if its share is free, even with a smaller cache.
+    may_stay_awake = is_colocated(config) and (is_safe or (is_size_certain and not config.cluster.can_grow))
     beside_training = _share_beside_training(config, shape, device_bytes, is_safe=is_safe) if may_stay_awake else 0.0
-    sleeps = least_awake > beside_training * device_bytes
+    sleeps = max(least_awake, claimed) > beside_training * device_bytes
     beside_resting = share_left(config, shape, device_bytes, offloads=False)
     offloads = is_colocated(config) and sleeps and wanted > beside_resting * device_bytes
     share = own_share or share_left(config, shape, device_bytes, offloads=offloads)
@@ -161,7 +165,7 @@ def sampler_memory(
     per_token = kv.sequence_bytes(config.max_model_len) / config.max_model_len
     limit_bytes = fixed_bytes + cache
     has_exact_cache = own_cache or cache < room or (is_automatic and not sleeps)
-    if has_exact_cache and not sleeps:  # vLLM requires its whole share to be free, even while the rank trains.
+    if has_exact_cache and not sleeps and not own_share:
         share = min(share, math.ceil(100 * limit_bytes / device_bytes) / 100)
 
     def concurrent(tokens: float) -> int:
@@ -174,7 +178,7 @@ def sampler_memory(
         kv_cache_bytes=int(cache) if has_exact_cache else None,
         offloads_learner=offloads,
         sleeps=sleeps,
-        rank_share=None if sleeps else _rank_share(config, shape, limit_bytes / device_bytes, device_bytes),
+        rank_share=None if sleeps else _rank_share(config, shape, max(limit_bytes, claimed), device_bytes),
         kv_bytes_per_token=per_token,
         least_cache_bytes=kv.sequence_bytes(config.max_model_len, PASSES_IN_FLIGHT * batch_tokens),
         max_sequences=max_sequences,
@@ -204,10 +208,10 @@ def _share_beside_training(config: RunConfig, shape: ModelShape, gpu_bytes: floa
     return math.floor(100 * (HEADROOM - (rank + transfer_bytes(config, shape).receiver) / gpu_bytes)) / 100
 
 
-def _rank_share(config: RunConfig, shape: ModelShape, engine_share: float, gpu_bytes: float) -> float:
+def _rank_share(config: RunConfig, shape: ModelShape, engine_bytes: float, gpu_bytes: float) -> float:
     """Return the fraction of a GPU that is left for a rank's tensors. Its fragmentation gets half of the headroom."""
-    receiver_share = transfer_bytes(config, shape).receiver / gpu_bytes
-    return (1 + HEADROOM) / 2 - engine_share - receiver_share
+    sampler_bytes = engine_bytes + transfer_bytes(config, shape).receiver
+    return (1 + HEADROOM) / 2 - sampler_bytes / gpu_bytes
 
 
 def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens: int) -> list[Part]:

@@ -39,7 +39,7 @@ from ..errors import ConfigError, StageError
 from ..utils.progress import track
 from .harness import report_progress, training_loop
 from .results import Figures
-from .run_summary import PHASES, Point, summarize
+from .run_summary import PHASES, Point, phase_seconds, summarize
 
 WITHOUT_SIDE_EFFECTS = (
     "evaluation.data=[]",
@@ -273,7 +273,7 @@ def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequen
         overrides=layout.overrides,
         first_step=first_step,
         step_seconds=tuple(seconds),
-        phase_seconds={phase: fmean(row[f"time/{phase}_seconds"] for row in rows) for phase in PHASES},
+        phase_seconds={phase: fmean(phase_seconds(row, phase) for row in rows) for phase in PHASES},
         host_wait_seconds=fmean(row.get("time/host_wait_seconds") or 0.0 for row in rows),
         tokens_per_second=sum(row["rollout/tokens_per_second"] * row[generating] for row in rows) / sum(seconds),
         sampler_tokens_per_second=fmean(busy_rate(dict(row), overlaps=is_async) for row in rows),

@@ -16,6 +16,7 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.forecast import Forecast
+from quorum.orchestration.monitoring.metrics import handover_seconds
 from quorum.orchestration.planning.estimate import assumed_rollouts
 from quorum.orchestration.planning.measured_steps import MeasuredSteps
 from quorum.orchestration.planning.tradeoffs import tradeoff_lines
@@ -29,7 +30,7 @@ from ..utils.terminal import counted, format_table
 from .results import Figures
 
 PHASES = ("rollout", "vote", "learn", "sync", "wait")
-"""The parts of a step's wall time. `wait` is the driver's time outside the other phases, mostly writing to disk."""
+"""The parts of a step's wall time. `sync` is the whole handover, and `wait` is the driver's time outside the others."""
 STARVED_SHARE = 0.1
 """The fraction of a step that an asynchronous learner may wait before the samplers count as the bottleneck."""
 HOST_SHARE = 0.25
@@ -40,6 +41,11 @@ FLAT_SHARE = 0.5
 For example, doubling the samplers would ideally raise the speed by 100%. With a threshold of 0.5, the benchmark does
 not suggest more samplers if the measured gain was below 50%.
 """
+
+
+def phase_seconds(row: Mapping[str, Any], phase: str) -> float:
+    """Return the time of one of `PHASES` in the step whose metrics are `row`."""
+    return handover_seconds(row) if phase == "sync" else float(row[f"time/{phase}_seconds"])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -64,6 +64,8 @@ UNPLANNED_COLOCATED_SHARE = 0.5
 It applies when the fraction cannot be computed, because the size of the GPU or of the model is unknown.
 """
 SCHEDULER = "quorum.rollout.engines.vllm_scheduler.create_scheduler"
+_DECODE_GRAPH_OPTIONS = ("decode_cudagraph_capture", "cudagraph_capture_size")
+"""Parts of the names of all vLLM options that size the CUDA graphs of decode passes."""
 RECEIPT_EXTENSION = "quorum.rollout.transfer.receiver.ReceiptExtension"
 
 OWNED = {
@@ -190,7 +192,7 @@ def _graph_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
     The result is empty if `arguments` choose the graphs' sizes, or if drafts make the passes several times as wide.
     """
-    has_own_sizes = "cudagraph_capture" in str(arguments)
+    has_own_sizes = any(name in str(arguments) for name in _DECODE_GRAPH_OPTIONS)
     if has_own_sizes or arguments.get("speculative_config"):
         return {}
     return {"compilation_config": {"max_decode_cudagraph_capture_requests": arguments["max_num_seqs"]}}

@@ -28,7 +28,7 @@ TICK_TOKENS = 128
 """The engine is simulated in ticks of this many decode passes."""
 
 # These follow from `quorum plan` for one sampler on eight GPUs, and for one rank.
-PASS_SECONDS, TOKEN_SECONDS, SCHEDULER_SECONDS = 3.79e-3, 7.3e-6, 24e-6
+PASS_SECONDS, TOKEN_SECONDS, SCHEDULER_SECONDS = 4.40e-3, 7.3e-6, 24e-6
 LEARN_SECONDS, LEARN_POSITION_SECONDS = 8 * 23.5e-6, 8 * 9.5e-10
 FIXED_SECONDS = 160 + STEPS * 3.96
 """The start and the weight syncs."""

@@ -255,7 +255,11 @@ def _phase_lines(view: RunView) -> list[Series]:
     totals: defaultdict[str, Counter[int]] = defaultdict(Counter)
     for part in TIME_PARTS:
         totals["handover" if part in HANDOVER_PARTS else part].update(view.series(f"time/{part}_seconds"))
-    return [Series(name, [step + 1 for step in seconds], [*seconds.values()]) for name, seconds in totals.items()]
+    lines = []
+    for name, seconds in totals.items():
+        steps = sorted(seconds)
+        lines.append(Series(name, [step + 1 for step in steps], [seconds[step] for step in steps]))
+    return lines
 
 
 def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) -> str:

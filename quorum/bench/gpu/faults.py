@@ -9,11 +9,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest import mock
 
 from quorum.configs.load import load_config
 from quorum.orchestration.cluster.actors import ActorsRequest, RunActors, open_run_actors
 from quorum.orchestration.cluster.gpus import Gpu, cuda_devices
 from quorum.orchestration.monitoring.metrics import read_metrics
+from quorum.orchestration.planning import gpu_budget
 from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.checkpoint import checkpoint_steps
@@ -146,7 +148,9 @@ def gpu_fill(rows: Sequence[Row], gpu: Gpu) -> float:
 
 def recover_toy_model(job: StageJob) -> Figures:
     """Inject the faults into a short run of the demo's model, which leaves nearly all GPU memory to other programs."""
-    return _train_through_faults(job.run_dir, "guessing", toy_settings(job.device), _generates_after_first_step)
+    # So small an engine would stay awake. Recovery has more to do if it sleeps, as that of a large model does.
+    with mock.patch.object(gpu_budget, "LEARNER_FACTOR", 1e9):
+        return _train_through_faults(job.run_dir, "guessing", toy_settings(job.device), _generates_after_first_step)
 
 
 def recover_large_model(job: StageJob, *, is_wide: bool = False) -> Figures:

@@ -105,11 +105,13 @@ def speed_figures(rows: Sequence[Row]) -> dict[str, float]:
 def fast_path_figures(config: RunConfig, log: str) -> Figures:
     """Return which of the fast GPU paths a run used, from its final configuration and the text of its log."""
     fallbacks = sorted(set(_KERNEL_FALLBACK.findall(log)))
+    kernels = "".join(_KERNELS_IN_USE.findall(log)[-1:])
     return {
         "cuda_graphs_enabled": not config.rollout.engine.options.get("enforce_eager"),
-        "sync_backend": resolve_backend(config, "cuda"),
+        "uses_ipc": resolve_backend(config, "cuda") == "ipc",
         "engine_backends": "".join(_ENGINE_BACKENDS.findall(log)[-1:]),
-        "learner_kernels": "".join(_KERNELS_IN_USE.findall(log)[-1:]),
+        "learner_kernels": kernels,
+        "num_kernels_in_use": len(kernels.split(", ")) if kernels else 0,
         "failed_kernels": ", ".join(fallbacks),
         "num_failed_kernels": len(fallbacks),
     }

@@ -79,6 +79,8 @@ class Stage:
             return "" if self.has_cpu_form else "cannot run on a CPU"
         if len(gpus) < self.min_gpus:
             return f"needs {self.min_gpus} GPUs, this machine has {len(gpus)}"
+        if not gpus[0]["memory"]:  # NVML may refuse the query.
+            return ""
         gib = float(gpus[0]["memory"].split()[0]) / 1024
         return f"needs {self.min_gpu_gib:g} GiB of GPU memory, this GPU has {gib:.0f}" if gib < self.min_gpu_gib else ""
 

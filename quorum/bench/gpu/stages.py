@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
+import threading
+import time
+from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -23,6 +26,8 @@ from .runs import gpu_tests, run_of_demo
 from .stage import Stage, StageJob, StageOptions
 from .transfer import transfer
 
+COPY_SECONDS = 20.0
+
 
 def serve_stage(pipe: Connection, name: str, options: StageOptions, logs: Path) -> None:
     """Run the stage `name`. Send pairs of (measurements, whether they are final) through `pipe`."""
@@ -34,12 +39,25 @@ def serve_stage(pipe: Connection, name: str, options: StageOptions, logs: Path) 
 
     with folder() as root:
         job = StageJob(options, root, logs, send)
+        threading.Thread(target=_keep_copying_records, args=(job,), daemon=True).start()
         try:
             figures = STAGES[name].measure(job)
         finally:
-            for record in filter(Path.is_file, job.run_dir.glob("*")):
-                shutil.copy(record, logs)
+            _copy_records(job)
     send(figures, is_final=True)
+
+
+def _keep_copying_records(job: StageJob) -> None:
+    """Copy the run's records regularly, because a stage that hangs is killed."""
+    while True:
+        time.sleep(COPY_SECONDS)
+        _copy_records(job)
+
+
+def _copy_records(job: StageJob) -> None:
+    for record in filter(Path.is_file, job.run_dir.glob("*")):
+        with suppress(FileNotFoundError):  # The run replaces some files.
+            shutil.copy(record, job.logs)
 
 
 _TRAINS_WELL = ("logprob_gap_max <= 0.02", "num_checked_tensors >= 1")
@@ -55,7 +73,10 @@ STAGES = {
     "first-run": Stage(
         "`quorum train --model --data` with the defaults, for three steps and to its export",
         first_run,
-        (*_HAS_NO_FALLBACK, _GAP_OF_A_LARGER_RUN, "num_checked_tensors >= 1", "num_exported_weight_files >= 1"),
+        (
+            *(*_HAS_NO_FALLBACK, "num_kernels_in_use >= 3", "cuda_graphs_enabled >= 1", "uses_ipc >= 1"),
+            *(_GAP_OF_A_LARGER_RUN, "num_checked_tensors >= 1", "num_exported_weight_files >= 1"),
+        ),
         usual_seconds=180.0,
         is_default=True,
         reads_inputs=True,

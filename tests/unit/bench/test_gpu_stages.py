@@ -105,7 +105,7 @@ def test_kernel_that_fails_its_check_is_found_in_the_log(
         kernels._passes(devices.LIGER, "cpu", lambda: [].pop())
     figures = run_figures.fast_path_figures(load_config("guessing", faults.toy_settings("cuda")), caplog.text)
     assert (figures["num_failed_kernels"], figures["failed_kernels"]) == (1, devices.LIGER)
-    assert figures["sync_backend"] == "ipc"
+    assert figures["uses_ipc"] and figures["num_kernels_in_use"] == 0
 
 
 @pytest.mark.parametrize(("parts", "has_graphs"), [("auto", True), ("[engine]", False)])

@@ -85,6 +85,7 @@ def test_samplers_on_gpus_compute_logits_in_float32_as_the_learner_does() -> Non
         ({"max_sequences": 700}, 700),
         ({"engine_options": {"max_num_seqs": 2048}}, 2048),
         ({"engine_options": {"compilation_config": {"cudagraph_capture_sizes": [8]}}}, None),
+        ({"engine_options": {"compilation_config": {"max_prefill_cudagraph_capture_tokens": 8}}}, 1024),
         ({"engine_options": {"speculative_config": {"method": "suffix"}}}, None),
     ],
 )

@@ -191,6 +191,14 @@ def test_engine_sleeps_without_certain_room(completion_tokens: int, device_bytes
     assert sampler_memory(config, model, device_bytes=device_bytes, is_size_certain=is_size_certain).sleeps
 
 
+@pytest.mark.parametrize(("share", "sleeps"), [(0.2, False), (0.8, True)])
+def test_the_users_share_stays_free_for_a_replacement_even_with_a_small_cache(share: float, sleeps: bool) -> None:
+    options = {"gpu_memory_utilization": share, "kv_cache_memory_bytes": 2**30}
+    config = changed(on_one_gpu(512), {"rollout.engine.options": options})
+    made = sampler_memory(config, make_shape("small", PUBLISHED["qwen2.5-1.5b"]), device_bytes=150e9)
+    assert made.sleeps == sleeps and (sleeps or made.rank_share < 1 - share)
+
+
 def test_engine_sleeps_if_the_rank_could_use_its_memory_to_recompute_less() -> None:
     config, model = on_one_gpu(512, gradient_checkpointing=True), make_shape("small", PUBLISHED["qwen2.5-1.5b"])
     assert sampler_memory(config, model, device_bytes=80e9).sleeps
