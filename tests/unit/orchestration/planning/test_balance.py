@@ -102,7 +102,8 @@ def test_shared_resources_take_a_larger_fraction_of_the_step_in_larger_runs(monk
     shares, seconds = [int(row[7].rstrip("%")) for row in cells], [float(row[4]) for row in cells]
     assert [row[1] for row in cells] == ["8", "64", "256", "1,000"]
     assert shares == sorted(shares) and shares[-1] > 10 * shares[0]
-    assert max(seconds) < 1.1 * min(seconds), "it scales weakly"
+    assert max(seconds[:3]) < 1.1 * min(seconds), "it scales weakly up to 256 GPUs"
+    assert 1.2 * min(seconds) < seconds[3] < 1.4 * min(seconds), "the host takes time for each of 1,000 GPUs' samplers"
 
 
 OLD = "processor\t: 0\nmodel name\t: A B\nflags\t\t: fpu avx512f avx512bw avx512_vnni\n"
