@@ -12,7 +12,8 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
 from quorum.orchestration.driver.callbacks import Callbacks, Step
 from quorum.orchestration.driver.training import run_training
-from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
+from quorum.orchestration.records.copy_lag import PENDING_FILE
+from quorum.orchestration.records.copy_process import background_copy
 from quorum.orchestration.records.remote_fetch import check_copy_to
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.start_times import StartTimes

@@ -19,7 +19,7 @@ from quorum.utils.storage import storage_errors
 
 from ..config_loader import load_run_config
 from ..records.checkpoint import checkpoint_steps
-from ..records.copy_process import PENDING_FILE
+from ..records.copy_lag import PENDING_FILE
 from ..records.model_folder import has_model
 from ..records.remote_fetch import fetch_run, holds_run
 from ..records.run_config import stored_config

@@ -9,6 +9,7 @@ from statistics import median
 from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.configs.voting_sections import AlarmSection
 
+from ..records.copy_lag import LAG
 from .metrics import METRICS, check_names, format_value
 from .tool_metrics import CALL_SHARE, FAILURE_SHARE
 
@@ -28,6 +29,8 @@ EXPERT_IMBALANCE = "learn/expert_imbalance"
 UPDATE_LIMITS = {"learn/update_kl": 0.05, "learn/update_lost_share": 0.8}
 """The alarm limits for updates that are too large, and for updates that are too small to survive rounding."""
 MEMORY_LIMITS = {"learn/peak_memory_share": 0.95}
+COPY_LIMITS = {LAG: 1800.0}
+"""Half an hour lets a checkpoint of 100 GB upload at 60 MB/s without an alarm."""
 TOOL_LIMITS = {FAILURE_SHARE: 0.5}
 CALLS_REARMED_AT = 0.1
 """After an alarm for a step without tool calls, this fraction of completions must call a tool before the next one."""
@@ -88,6 +91,10 @@ ADVICE = {
     "learn/peak_memory_share": (
         "Longer completions may exhaust the GPU. Lower learner.max_tokens_per_micro_batch, set "
         "learner.gradient_checkpointing=true, or raise learner.zero_stage"
+    ),
+    LAG: (
+        "Losing the run's disk now would lose the work since then. Check run.log for failed uploads, and the free "
+        "space and speed of run.copy_to. If the store is slow, raise checkpoint.every_steps"
     ),
     FAILURE_SHARE: (
         "Fix this first, because failed calls can also cause truncation and look like a collapse. The file run.log has "
@@ -167,7 +174,7 @@ class RunAlarms(Alarms):
 
     def __init__(self, config: RunConfig, raised: Sequence[str] = ()) -> None:
         limits = {**TOOL_LIMITS, **alarm_limits(config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
-        super().__init__(limits | MEMORY_LIMITS, raised)
+        super().__init__(limits | MEMORY_LIMITS | COPY_LIMITS, raised)
         self._raised |= {CALL_SHARE, EXPERT_IMBALANCE} & set(raised)
         has_routing_noise = config.computes_in_16_bits and not config.learner.replay_routing
         self._noisy_ceiling = config.learner.max_update_kl if has_routing_noise else None

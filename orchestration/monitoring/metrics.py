@@ -164,6 +164,7 @@ time/evaluation_seconds | seconds | Time spent evaluating since the previous ste
 time/save_seconds | seconds | Time spent waiting for checkpoints since the previous step; not part of the step time
 time/bubble_share | share | Fraction of time that samplers and learner ranks were idle; not logged if they share GPUs
 time/tokens_per_second_per_device | tokens/s | Completion tokens generated per second of the whole step, per device
+copy/lag_seconds | seconds | Time since the start of the last complete upload; logged only with run.copy_to
 gpu/rollout_utilization_share | share | Mean utilization of the run's GPUs during generation
 gpu/rollout_memory_bytes | bytes | Peak memory in use on the fullest GPU during generation
 gpu/vote_utilization_share | share | Mean utilization of the run's GPUs during the vote

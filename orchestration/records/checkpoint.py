@@ -27,8 +27,9 @@ from quorum.utils.terminal import counted
 
 from .checkpoint_files import STATE_FILE, has_all_files, is_being_read
 from .evaluation_identity import current_evaluation_hash
+from .fetch_record import read_fetch_record
 from .jsonl import as_fields
-from .retired import reinstate, retire
+from .retired import read_retired, reinstate, retire
 from .rollbacks import Rollbacks
 from .route_files import RouteFiles
 
@@ -212,13 +213,16 @@ class Checkpoints:
         """
         latest = _pointer(self._folder)
         with storage_errors(self._folder):
-            saved = [path.name for path in _by_step(self._folder).values()]
+            run = self._folder.parent
+            retired = read_retired(run)
+            remote = [name for name in read_fetch_record(run).left_in_store if f"checkpoints/{name}" not in retired]
+            saved = sorted({*remote, *(path.name for path in _by_step(self._folder).values())})
             past = [name for name in saved if name <= latest]
             best = self._best.names() if self._section.keep_best else []
             kept = {*past[-self._section.keep :], *(set(past) & {*best, *self._protected})}
             replaced = [self._folder / name for name in saved if name not in kept]
             unread = [path for path in replaced if not is_being_read(path)]
-            retire(self._folder.parent, unread)
+            retire(run, unread)
             for path in unread:
                 with cleaning_up(path):
                     remove_directory(path)

@@ -4,7 +4,7 @@
     python -m quorum.orchestration.records.copy_process RUN_DIR URL --follow   copy until stdin says "finish" or closes
 
 A store outage does not interrupt training. It is logged once, and copying is retried until it works. Only an incomplete
-final upload fails the run.
+final upload fails the run. The copying ends for good once another driver owns the store.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from quorum.utils.signals import signals_blocked_in_children
 from quorum.utils.storage import cleaning_up, storage_errors
 from quorum.utils.terminal import shell_quote
 
+from .copy_lag import PENDING_FILE, record_copied_until
 from .remote_copy import RemoteCopy
+from .remote_owner import NotTheOwner
+from .run_dir import read_info
 from .store import Store
 
 _LOG = logging.getLogger(__name__)
@@ -41,6 +44,8 @@ RETRY_SECONDS = 2.0
 """The delay before retrying a failed upload. It doubles with each further failure, up to `ROUND_SECONDS`."""
 PROGRESS = "progress "
 """The prefix of the upload process's progress lines. "progress 1024" means that 1024 more bytes were uploaded."""
+WARNING = "warning: "
+"""The prefix of the upload process's lines that the driver logs as warnings."""
 PROGRESS_SECONDS = 0.1
 """Minimum time between two progress reports from the copying process to the driver."""
 REPORT_SECONDS, REPORT_BYTES = 60.0, 100_000_000
@@ -50,9 +55,9 @@ A new message is logged only after REPORT_SECONDS have passed and REPORT_BYTES m
 """
 MAX_FINAL_RESTARTS = 3
 """The maximum number of restarts of the upload process while it uploads the last files at the end of a run."""
+NOT_THE_OWNER = 3
+"""The exit code of the upload process if the store belongs to another driver."""
 _LOCK_SECONDS = 60.0
-PENDING_FILE = ".upload-pending"
-"""The name of a marker file in the run directory. It exists until the run is fully uploaded to `run.copy_to`."""
 LOG_FILE = "copying.log"
 """The file in the run directory that receives the upload process's standard error. It is normally empty."""
 
@@ -71,6 +76,8 @@ class CopyProcess:
         self._run, self._words = run, [str(run), url]
         self._is_finishing, self._is_over = threading.Event(), threading.Event()
         self._is_complete = False
+        self.has_lost_store = False
+        """Whether the copying has ended because another driver owns the store."""
         self._bytes_sent, self._progressed_at = 0, time.monotonic()
         # Prevents the process from being restarted while another thread asks it to finish or kills it.
         self._lock = threading.Lock()
@@ -110,7 +117,11 @@ class CopyProcess:
         while True:
             self._relay_output()
             with suppress(subprocess.TimeoutExpired):
-                self._is_complete = self._process.wait(timeout=10) == 0
+                code = self._process.wait(timeout=10)
+                self._is_complete = code == 0
+                self.has_lost_store = code == NOT_THE_OWNER
+            if self.has_lost_store:
+                return
             restarts_left -= self._is_finishing.is_set()
             if self._is_complete or restarts_left < 0 or self._is_over.wait(timeout=RETRY_SECONDS):
                 return
@@ -139,7 +150,7 @@ class CopyProcess:
                 self._bytes_sent += int(count)
                 self._progressed_at = time.monotonic()
             else:
-                _LOG.info(line)
+                _LOG.log(logging.WARNING if line.startswith(WARNING) else logging.INFO, line)
 
     def _request_finish(self) -> None:
         assert self._process.stdin is not None
@@ -191,6 +202,7 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
     user, `phase` is called with a short name and a description.
 
     Raises:
+        NotTheOwner: Another driver has taken the store, so it lacks this run's results.
         StorageError: The final upload is incomplete. If the block itself raised an error, that error propagates
             instead, and the incomplete upload is only logged.
     """
@@ -200,6 +212,7 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
         return
     with storage_errors(run / PENDING_FILE):
         (run / PENDING_FILE).touch()
+        record_copied_until(run, time.time())
     process = CopyProcess(run, url)
 
     def finish() -> bool:
@@ -219,31 +232,41 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
         is_complete = finish()
         if not (run / "run.json").exists():
             _LOG.warning(f"{run} has been lost. Continue from its copy with `quorum train --resume {url}`.")
-        elif not is_complete:
+        elif not is_complete and not process.has_lost_store:
             _LOG.warning(f"{problem} Then upload the rest with `{COMMAND} {shell_quote(run)} {url}`.")
         raise
-    if not finish():
+    is_complete = finish()
+    if process.has_lost_store:
+        raise NotTheOwner(
+            f"Training has finished, but its results are only in {run}, because another driver owns {url}. To upload "
+            f"them elsewhere, run `quorum train --resume {shell_quote(run)} run.copy_to=NEW_URL`."
+        )
+    if not is_complete:
         raise StorageError(f"{problem} Then upload the rest with `quorum train --resume {shell_quote(run)}`.")
 
 
-def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
+def follow(mirror: RemoteCopy, run: Path, url: str, finish: threading.Event) -> None:
     """Keep uploading a run's new files to `url` through `mirror`, until the event `finish` is set.
 
     After `finish` is set, the function returns as soon as one more complete upload has succeeded. It tells the driver
-    when uploads start failing and when they work again.
+    when uploads start failing and when they work again. It raises NotTheOwner if another driver owns the store.
     """
     wait, is_failing = RETRY_SECONDS, False
     while True:
         is_last = finish.is_set()
+        began = time.time()
         try:
             is_complete = mirror.copy(is_last=is_last)
+        except NotTheOwner:
+            raise
         except Exception as error:  # noqa: BLE001 - Storage libraries raise arbitrary exception types.
             if not is_failing:
-                _send_to_driver(f"Copying to {url} failed and will be retried: {first_line(error)}")
+                _send_to_driver(f"{WARNING}Copying to {url} failed and will be retried: {first_line(error)}")
             is_failing = True
             time.sleep(RETRY_SECONDS if is_last else wait)
             wait = min(2 * wait, ROUND_SECONDS)
             continue
+        record_copied_until(run, began)
         if is_failing:
             _send_to_driver(f"Copying to {url} works again.")
         wait, is_failing = RETRY_SECONDS, False
@@ -289,16 +312,28 @@ def main(arguments: list[str]) -> int:
         sys.stderr.write(f"usage: {COMMAND} RUN_DIR URL [--follow]\n")
         return 2
     run, store = Path(words[0]).absolute(), Store(words[1])
-    if not flags:
-        mirror = RemoteCopy(run, store)
-        while not mirror.copy(is_last=True):
-            continue
-        (run / PENDING_FILE).unlink(missing_ok=True)
-        return 0
+    copy = _copy_until_finished if flags else _copy_once
+    try:
+        copy(run, store)
+    except NotTheOwner as error:
+        _send_to_driver(f"{WARNING}The run is no longer uploaded. {error}")
+        return NOT_THE_OWNER
+    return 0
+
+
+def _copy_once(run: Path, store: Store) -> None:
+    read_info(run)  # Raises DataError if there is no run to upload.
+    store.check_atomic_writes()
+    mirror = RemoteCopy(run, store)
+    while not mirror.copy(is_last=True):
+        continue
+    (run / PENDING_FILE).unlink(missing_ok=True)
+
+
+def _copy_until_finished(run: Path, store: Store) -> None:
     mirror, finish = RemoteCopy(run, store, _ProgressReporter().add), threading.Event()
     threading.Thread(target=_watch_stdin, args=[finish, mirror], name="orders", daemon=True).start()
-    follow(mirror, words[1], finish)
-    return 0
+    follow(mirror, run, store.url, finish)
 
 
 if __name__ == "__main__":

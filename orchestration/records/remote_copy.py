@@ -12,8 +12,8 @@ import shutil
 import stat
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from quorum.errors import DataError
@@ -22,22 +22,27 @@ from quorum.learner.checkpoint import MANIFEST
 from . import model_folder, remote_groups, route_files
 from .checkpoint import latest_name
 from .checkpoint_files import STATE_FILE, has_all_files
-from .group_table import GroupFile
+from .group_table import GroupFile, list_group_files
+from .owned_store import FOLDER as OWNERS
+from .owned_store import OwnedStore, add_claim, owner_of, read_claims
 from .remote_layout import (
+    BEST,
     LATEST,
     TABLE,
     Signature,
+    StoredCheckpoints,
+    best_names,
     checkpoint_of,
     files_of_run,
     group_file,
     needs_signature,
     read_table,
-    whole_checkpoints,
 )
 from .remote_logs import FOLDER as PARTS
 from .remote_logs import RemoteLog, is_log
+from .remote_owner import check_may_own, read_stored_info
 from .retired import read_retired
-from .run_dir import read_info
+from .run_dir import RunInfo, read_info
 from .selection_record import FILE_NAME as SELECTION_FILE
 from .store import OnProgress, Store
 
@@ -56,34 +61,39 @@ its end would keep the run waiting forever.
 """
 _MODEL = model_folder.FOLDER
 _NOT_COPIED = ("lock", remote_groups.FILE_NAME)
+_STEP_FOLDERS = ("groups", route_files.FOLDER)
 
 
 class RemoteCopy:
     """Copies a run directory to a remote store while other processes write to the directory.
 
-    Each call of `copy` does the following, in order:
+    Each call of `copy` is one round, which does the following, in order:
 
-    - It uploads the exported model and the run's records.
-    - It uploads the newest checkpoint, and then the file `latest`, which names that checkpoint.
-    - It uploads any older checkpoints.
+    - It claims the store unless its driver owns it already, and lists it.
+    - It deletes the remains of failed uploads, and the checkpoints whose replacements have arrived.
+    - It holds on to the run's latest checkpoint, and uploads the exported model, the records and the steps.
+    - It uploads that checkpoint, and then any older ones.
     - It deletes the checkpoints, write-ahead logs and routes that these uploads have replaced.
     - If the run had another store before, it copies the steps that only that store holds.
     """
 
+    _checkpoints: StoredCheckpoints
+
     def __init__(self, run: Path, store: Store, on_progress: OnProgress = lambda num_bytes: None) -> None:
-        self._run, self._store, self._on_progress = run, store, on_progress
-        self._run_id = _run_id(run)
+        self._run = run
+        self._store = store
+        self._owned = OwnedStore(store)
+        self._on_progress = on_progress
+        self._info = _read_info(run)
         # Number of uploads of each file that sent some bytes and then failed.
         self._failures = Counter[str]()
         # Maps each file in the store to the signature that the local file had when it was uploaded, if that is known.
         self._remote: dict[str, Signature | None] = {}
-        # The size of each object when the store was listed, and the content of its `copied.json`. None until then.
+        # The size of each object when the store was listed, and the content of its `copied.json`.
         self._listing: dict[str, int] = {}
-        self._table: dict[str, Signature] | None = None
+        self._table: dict[str, Signature] = {}
         self._logs: dict[str, RemoteLog] = {}
-        # The content of the store's `latest`, of its checkpoints' manifests and of its list of other stores' files.
-        self._remote_latest = ""
-        self._manifests: dict[str, bytes | None] = {}
+        # The store's list of the steps that it lacks.
         self._elsewhere: remote_groups.Index = {}
         # Holds hard links to the files being uploaded, in case the run deletes the originals meanwhile.
         self._links_dir = run / ".copying"
@@ -95,19 +105,18 @@ class RemoteCopy:
 
         Returns:
             False if steps remain to be copied from an earlier store.
+
+        Raises:
+            NotTheOwner: the store belongs to another run or directory. Nothing has been written.
         """
-        if _run_id(self._run) not in (self._run_id, None):  # Another run has taken the lost directory's path.
-            return True
-        if self._table is None:
-            self._list_store()
-        retired = read_retired(self._run)  # This comes first, so that the round uploads whatever replaced them.
-        latest = latest_name(self._run)
+        if self._info is None or (_read_info(self._run) or self._info).run_id != self._info.run_id:
+            return True  # The directory is lost, or another run has taken its path.
+        is_described = self._claim_store(self._info)
+        self._list_store()
+        if not is_described and "run.json" in self._remote:
+            self._remote["run.json"] = None
         try:
-            self._list_steps_elsewhere()
-            self._copy_files()
-            if self._copy_checkpoints(latest):
-                self._remove_replaced_checkpoints(retired)
-                self._remove_replaced_routes()
+            self._copy_run()
             self._remove_replaced_logs()
             self._transfer_steps()
         finally:
@@ -115,41 +124,93 @@ class RemoteCopy:
         if is_last:
             self._join_logs()
         self._save_lists()
-        return not self._elsewhere
+        return not self._steps_to_transfer()
+
+    def _copy_run(self) -> None:
+        """Upload the latest checkpoint after its steps, and delete what it replaces."""
+        retired = read_retired(self._run)  # This comes first, so that the round uploads whatever replaced them.
+        ranking = _read(self._run / BEST)
+        latest = latest_name(self._run)
+        saved = {path.parent.name for path in self._run.glob(f"checkpoints/step-*/{MANIFEST}")}
+        with self._linked(self._run / "checkpoints" / latest) if latest else nullcontext() as folder:
+            self._remove_replaced_checkpoints(retired, kept=best_names(self._checkpoints.ranking))
+            self._list_steps_elsewhere()
+            self._copy_files()
+            if folder is None or not self._copy_checkpoint(folder, is_latest=True):
+                return
+        for name in sorted((name for name in saved if name < latest), reverse=True):
+            with self._linked(self._run / "checkpoints" / name) as folder:
+                self._copy_checkpoint(folder, is_latest=False)
+        if best_names(ranking) & saved <= self._checkpoints.manifests.keys():
+            if ranking is not None and ranking != self._checkpoints.ranking:
+                self._owned.put(ranking, BEST)
+            self._remove_replaced_checkpoints(retired, kept=())
+        self._remove_replaced_routes(latest)
 
     def forget_failures(self) -> None:
         """Reset each file's count of failed uploads, so that retries of any file count as upload progress."""
         self._failures.clear()
 
+    def _claim_store(self, info: RunInfo) -> bool:
+        """Become the store's owner if necessary. Return whether this driver wrote the store's run.json."""
+        driver = info.lineage[-1]
+        claims = read_claims(self._store)
+        held = read_stored_info(self._store)
+        if owner_of(claims) != driver:
+            if held is not None:
+                check_may_own(self._store, held, owner_of(claims), self._run, info)
+            claims = add_claim(self._store, claims, driver)
+        if claims[-1] != self._owned.claim:  # What this process has uploaded under another claim may be gone.
+            self._remote.clear()
+            self._logs.clear()
+            self._owned.claim = claims[-1]
+        return held is not None and held.driver == driver
+
     def _list_store(self) -> None:
-        """Find out which files are already in the store, for example from before the run was resumed."""
-        table = read_table(self._store)
-        self._listing = files_of_run(self._store, table)
+        """Find out which files the store has. A file that is missing there or has another size is uploaded again."""
+        self._table = read_table(self._store)
+        known = {**self._table, **self._remote}
+        self._listing = files_of_run(self._store, known)
+        self._logs = {name: log for name, log in self._logs.items() if log.is_listed_in(self._listing)}
+        self._remote = {}
         for name, size in self._listing.items():
-            if name not in (TABLE, LATEST, *_NOT_COPIED) and not name.startswith(f"{PARTS}/"):
-                is_known = name in table and table[name][0] == size and not is_log(name)
-                self._remote[name] = table[name] if is_known else None
-        self._remote_latest = (self._store.read(LATEST) or b"").decode().strip()
+            if name not in (TABLE, LATEST, BEST, *_NOT_COPIED) and not name.startswith(f"{PARTS}/"):
+                signature = known.get(name)
+                is_intact = name in self._logs if is_log(name) else signature is not None and signature[0] == size
+                self._remote[name] = signature if is_intact else None
+        self._checkpoints = StoredCheckpoints(self._store, self._listing)
         self._elsewhere = remote_groups.decode_index(self._store.read(remote_groups.FILE_NAME))
-        self._table = table
 
     def _save_lists(self) -> None:
         """Record the signatures in the store, and the stored steps in the run directory."""
         table = {name: held for name, held in self._remote.items() if held is not None and needs_signature(name)}
         if table != self._table:
-            self._store.put(json.dumps(table).encode(), TABLE)
+            self._owned.put(json.dumps(table).encode(), TABLE)
             self._table = table
-        if _run_id(self._run) is not None:
+        if _read_info(self._run) is not None:
             stored = {file.path.name: self._store.url for file in self._group_files() if file.is_closed}
-            remote_groups.write_index(self._run, {**self._elsewhere, **stored})
+            urls = {**remote_groups.read_index(self._run), **self._elsewhere, **stored}
+            remote_groups.write_index(self._run, {name: urls[name] for name in self._steps_of_run(urls)})
+
+    def _steps_of_run(self, names: Iterable[str]) -> list[str]:
+        """Select the group files that the run knows or has lost. The others are an earlier owner's late uploads."""
+        known = remote_groups.group_file_names(self._run)
+        present = {(file.role, file.step) for file in list_group_files(self._run) if file.is_closed}
+        num_saved = int(latest_name(self._run).removeprefix("step-") or 0)
+        files = filter(None, (group_file(f"groups/{name}") for name in names))
+        return [
+            file.path.name
+            for file in files
+            if file.path.name in known or (file.step < num_saved and (file.role, file.step) not in present)
+        ]
 
     def _group_files(self) -> list[GroupFile]:
         return [file for file in map(group_file, self._remote) if file is not None]
 
     # ---- Records and the model
 
-    def _copy_files(self) -> None:
-        """Upload everything except checkpoints.
+    def _copy_files(self, skipped_folders: Collection[str] = ()) -> None:
+        """Upload everything except checkpoints and `skipped_folders`.
 
         The first upload of run.json precedes all other files, because it marks the URL as belonging to this run. The
         exported model is next. Later versions of run.json follow the model, so that the copy never describes the run as
@@ -161,9 +222,9 @@ class RemoteCopy:
             self._put(self._run / "run.json", "run.json", files["run.json"])
         if self._copy_model():
             self._remove_all(name for name in retired if name == SELECTION_FILE or name.startswith(f"{_MODEL}/"))
+        apart = {"checkpoints", _MODEL, PARTS, OWNERS, TABLE, *_NOT_COPIED, *skipped_folders}
         for name in sorted(files, key=lambda name: (name != SELECTION_FILE, name != "run.json")):
-            is_apart = name.partition("/")[0] in ("checkpoints", _MODEL, PARTS) or name in (TABLE, *_NOT_COPIED)
-            if name == "checkpoints/best" or not is_apart:
+            if name.partition("/")[0] not in apart:
                 self._put(self._run / name, name, files[name])
 
     def _copy_model(self) -> bool:
@@ -200,96 +261,102 @@ class RemoteCopy:
 
     # ---- Checkpoints
 
-    def _copy_checkpoints(self, latest: str) -> bool:
-        """Upload the complete checkpoints. Return whether the store now resumes from the one named `latest`."""
-        names = sorted((path.parent.name for path in self._run.glob(f"checkpoints/step-*/{MANIFEST}")), reverse=True)
-        has_latest = False
-        for name in sorted(names, key=lambda name: name != latest):
-            if self._copy_checkpoint(name) and name == latest:
-                self._set_latest(name)
-                has_latest = True
-        return has_latest
-
-    def _copy_checkpoint(self, name: str) -> bool:
+    def _copy_checkpoint(self, folder: Path, *, is_latest: bool) -> bool:
         """Upload a checkpoint with its manifest last, and return whether the store has it."""
-        prefix = f"checkpoints/{name}"
-        if self._stored_manifest(name) == _read(self._run / prefix / MANIFEST):
-            return self._manifests[name] is not None
-        with self._linked(self._run / prefix) as folder:
-            files, manifest = _files(folder), _read(folder / MANIFEST)
-            if manifest is None or not has_all_files(folder):
+        name = folder.name
+        stored = self._checkpoints
+        manifest = _read(folder / MANIFEST)
+        if manifest is None:
+            return False
+        if stored.manifests.get(name) != manifest:
+            if not has_all_files(folder) or not self._copy_checkpoint_files(folder):
                 return False
-            if self._manifests[name] is not None:  # The run has repeated this step.
-                self._remove_checkpoint(name)
-            self._remove_all(one for one in self._files_of(name) if one.removeprefix(f"{prefix}/") not in files)
-            looked = time.monotonic()
-            for file in sorted(files, key=lambda file: file == MANIFEST):
-                if not self._put(folder / file, f"{prefix}/{file}", files[file]):
-                    return False
-                if time.monotonic() - looked > LOOK_SECONDS:
-                    self._copy_files()
-                    looked = time.monotonic()
-        self._manifests[name] = manifest
+            if is_latest and "" < stored.latest < name:  # The manifest alone then makes it the one to resume from.
+                self._set_latest(name)
+            self._owned.put(manifest, f"checkpoints/{name}/{MANIFEST}")
+            self._remote[f"checkpoints/{name}/{MANIFEST}"] = None
+            stored.manifests[name] = manifest
+        if is_latest:
+            self._set_latest(name)
         return True
 
-    def _stored_manifest(self, checkpoint: str) -> bytes | None:
-        if self._manifests.get(checkpoint) is None:
-            name = f"checkpoints/{checkpoint}/{MANIFEST}"
-            self._manifests[checkpoint] = self._store.read(name) if name in self._remote else None
-        return self._manifests[checkpoint]
+    def _copy_checkpoint_files(self, folder: Path) -> bool:
+        """Upload all files of a checkpoint except its manifest. Return False if one of them has vanished."""
+        prefix = f"checkpoints/{folder.name}"
+        files = {f"{prefix}/{file}": held for file, held in _files(folder).items() if file != MANIFEST}
+        if f"{prefix}/{MANIFEST}" in self._remote:  # The run has repeated this step, or the store has lost a file.
+            self._remove_checkpoint(folder.name)
+        self._remove_all(name for name in self._files_of(folder.name) if name not in files)
+        looked = time.monotonic()
+        for name, signature in files.items():
+            if not self._put(folder / name.removeprefix(f"{prefix}/"), name, signature):
+                return False
+            if time.monotonic() - looked > LOOK_SECONDS:
+                self._copy_files(_STEP_FOLDERS)  # On a slow store, new steps would delay the checkpoint without end.
+                looked = time.monotonic()
+        return True
 
     def _files_of(self, checkpoint: str) -> list[str]:
         return [name for name in self._remote if checkpoint_of(name) == checkpoint]
 
-    def _remove_replaced_checkpoints(self, retired: set[str]) -> None:
-        """Delete the checkpoints that the run has retired, and the remains of interrupted uploads."""
-        whole = whole_checkpoints(self._remote)
-        for name in {checkpoint_of(file) or "" for file in self._remote} - {"", self._remote_latest}:
-            is_replaced = f"checkpoints/{name}" in retired or name not in whole
-            if is_replaced and not (self._run / "checkpoints" / name).exists():
+    def _remove_replaced_checkpoints(self, retired: set[str], kept: Collection[str]) -> None:
+        """Delete the remains of failed uploads, and the retired checkpoints except `kept` and the one to resume."""
+        stored = self._checkpoints
+        needed = {*kept, *stored.up_to_latest()[:1]}
+        for name in sorted(set(filter(None, map(checkpoint_of, self._remote)))):
+            is_retired = f"checkpoints/{name}" in retired
+            is_unfinished = f"checkpoints/{name}/{MANIFEST}" not in self._remote
+            is_replaced = is_retired and not (name in needed and name in stored.manifests)
+            if (is_unfinished or is_replaced) and not (self._run / "checkpoints" / name).exists():
                 self._remove_checkpoint(name)
 
     def _remove_checkpoint(self, name: str) -> None:
-        if name == self._remote_latest:  # A resume then takes the newest of the others.
-            self._store.remove(LATEST)
-            self._remote_latest = ""
-        self._manifests[name] = None
+        stored = self._checkpoints
+        if stored.up_to_latest() == [name]:  # `latest` must not promise a checkpoint if there is none.
+            self._owned.remove(LATEST)
+            stored.latest = ""
+        stored.manifests.pop(name, None)
         self._remove_all([f"checkpoints/{name}/{MANIFEST}", *self._files_of(name)])
 
-    def _remove_replaced_routes(self) -> None:
-        """Delete the routes that a resume from the store's checkpoint does not need."""
+    def _remove_replaced_routes(self, checkpoint: str) -> None:
+        """Delete the routes that a resume from the store's `checkpoint` does not need."""
         names = [name for name in self._remote if name.startswith(f"{route_files.FOLDER}/")]
         if not names:
             return
-        state = json.loads(self._store.read(f"checkpoints/{self._remote_latest}/{STATE_FILE}") or b"")
+        state = json.loads(self._store.read(f"checkpoints/{checkpoint}/{STATE_FILE}") or b"")
         for name in names:
             if route_files.is_obsolete(Path(name).name, state["branch"], state["next_group_id"], state["ended_ahead"]):
                 self._remove_unless_local(name)
 
     def _set_latest(self, checkpoint: str) -> None:
-        if checkpoint != self._remote_latest:
-            self._store.put(f"{checkpoint}\n".encode(), LATEST)
-            self._remote_latest = checkpoint
+        if checkpoint != self._checkpoints.latest:
+            self._owned.put(f"{checkpoint}\n".encode(), LATEST)
+            self._checkpoints.latest = checkpoint
 
     # ---- Steps that only an earlier store holds
 
     def _list_steps_elsewhere(self) -> None:
-        """Tell the store where the steps are that it lacks, so that a resume from it misses none."""
+        """Tell the store where the steps are that it lacks, so that a resume from it misses none.
+
+        A step that this store once held stays listed, because the store may only look empty.
+        """
         listed = {**self._elsewhere, **remote_groups.read_index(self._run)}
-        lacking = {name: url for name, url in listed.items() if f"groups/{name}" not in self._remote}
-        elsewhere = {name: url for name, url in lacking.items() if url != self._store.url}
+        elsewhere = {name: url for name, url in listed.items() if f"groups/{name}" not in self._remote}
         if elsewhere == self._elsewhere:
             return
         if elsewhere:
-            self._store.put(remote_groups.encode_index(elsewhere).encode(), remote_groups.FILE_NAME)
+            self._owned.put(remote_groups.encode_index(elsewhere).encode(), remote_groups.FILE_NAME)
         else:
-            self._store.remove(remote_groups.FILE_NAME)
+            self._owned.remove(remote_groups.FILE_NAME)
         self._elsewhere = elsewhere
+
+    def _steps_to_transfer(self) -> dict[str, str]:
+        return {name: url for name, url in self._elsewhere.items() if url != self._store.url}
 
     def _transfer_steps(self) -> None:
         """Copy steps from the earlier store, one file at a time through the run's disk."""
         began = time.monotonic()
-        for name, url in self._elsewhere.items():
+        for name, url in self._steps_to_transfer().items():
             if f"groups/{name}" in self._remote:
                 continue
             self._links_dir.mkdir(exist_ok=True)
@@ -352,12 +419,12 @@ class RemoteCopy:
             if self._failures[name] <= MAX_FAILED_UPLOADS:
                 self._on_progress(num_bytes)
 
-        self._store.put(file, name, report)
+        self._owned.put(file, name, report)
         self._failures.pop(name, None)
 
     def _log(self, name: str) -> RemoteLog:
         if name not in self._logs:
-            self._logs[name] = RemoteLog(self._store, name, self._listing, self._on_progress)
+            self._logs[name] = RemoteLog(self._owned, name, self._listing, self._on_progress)
         return self._logs[name]
 
     def _remove_unless_local(self, name: str) -> None:
@@ -373,14 +440,14 @@ class RemoteCopy:
                 del self._logs[name]
                 self._listing.pop(name, None)
             else:
-                self._store.remove(name)
+                self._owned.remove(name)
             del self._remote[name]
             self._on_progress(0)
 
 
-def _run_id(run: Path) -> str | None:
+def _read_info(run: Path) -> RunInfo | None:
     try:
-        return read_info(run).run_id
+        return read_info(run)
     except DataError:
         return None
 

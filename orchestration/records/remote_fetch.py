@@ -2,31 +2,46 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
-from typing import Any
 
 from quorum.configs import trust
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
-from quorum.errors import ConfigError, DataError, one_line
-from quorum.learner.checkpoint import MANIFEST
+from quorum.errors import ConfigError, DataError, ResourceError
+from quorum.learner.checkpoint import MANIFEST, hash_file
 from quorum.types import Role
 from quorum.utils.ray_job import refuse_run_dir_in_upload
-from quorum.utils.storage import storage_errors
+from quorum.utils.storage import storage_errors, write_atomic
 from quorum.utils.terminal import shell_quote
 
-from . import model_folder, remote_groups
+from . import fetch_record, model_folder, remote_groups
 from .checkpoint import latest_name
-from .remote_layout import LATEST, TABLE, checkpoint_of, files_of_run, group_file, read_table, whole_checkpoints
+from .fetch_record import FetchRecord, read_fetch_record
+from .owned_store import FOLDER as OWNERS
+from .owned_store import owner_of, read_claims
+from .record_file import write_record
+from .remote_layout import (
+    LATEST,
+    TABLE,
+    StoredCheckpoints,
+    best_names,
+    checkpoint_of,
+    files_of_run,
+    group_file,
+    read_table,
+)
 from .remote_logs import FOLDER as PARTS
 from .remote_logs import join_parts, part_names
+from .remote_owner import NotTheOwner, StoredInfo, check_may_own, read_stored_info
 from .retired import read_retired
-from .run_dir import FETCH_FOLDER, SUBDIRECTORIES, already_exists_error, is_locked, is_vacant, read_info
+from .rollbacks import GUARD_FILE, Rollbacks
+from .run_config import stored_config
+from .run_dir import FETCH_FOLDER, SUBDIRECTORIES, already_exists_error, descend_from, is_locked, is_vacant, read_info
 from .store import Store, store_errors
 
 _LOG = logging.getLogger(__name__)
@@ -42,13 +57,13 @@ class _StoredRun:
 
     def __init__(self, store: Store) -> None:
         self.store = store
+        self.owner = owner_of(read_claims(store))
         self._table = read_table(store)
         self._sizes = files_of_run(store, self._table)
         own = (TABLE, LATEST, remote_groups.FILE_NAME)
         finished = (name for name in self._sizes if not PurePosixPath(name).name.startswith("."))
         self.names = [name for name in finished if name not in own and not name.startswith(f"{PARTS}/")]
-        self.checkpoints = whole_checkpoints(self.names)
-        self.latest = (store.read(LATEST) or b"").decode().strip() or max(self.checkpoints, default="")
+        self.checkpoints = StoredCheckpoints(store, self._sizes)
 
     def records(self) -> list[str]:
         """Return the names of all files except checkpoints, completions and the model."""
@@ -60,12 +75,13 @@ class _StoredRun:
         files = filter(None, map(group_file, self.names))
         return elsewhere | {file.path.name: self.store.url for file in files if file.is_closed}
 
-    def needed_to_resume(self, path: Path) -> list[str]:
-        """Return the names of the files that a resume needs, and that the directory `path` lacks."""
-        local_latest, retired = latest_name(path), read_retired(path)
-        current = {name for name in self.checkpoints if f"checkpoints/{name}" not in retired}
-        checkpoints = {name for name in current if name >= local_latest}
-        resumed = local_latest if (path / LATEST).exists() else max(local_latest, self.latest)
+    def lacking(self, path: Path, names: Collection[str]) -> list[str]:
+        """Return those of `names` that the directory `path` neither has nor has deleted on purpose."""
+        retired = read_retired(path)
+        return [name for name in names if name not in retired and not (path / name).exists()]
+
+    def needed_with(self, checkpoints: Collection[str], resumed: str, path: Path) -> list[str]:
+        """Return the files, other than records, that `path` needs to have `checkpoints` and to resume `resumed`."""
         first_step = int(resumed.removeprefix("step-") or 0)
         has_model = _MODEL + model_folder.MARKER in self.names and not (path / _MODEL).exists()
 
@@ -74,12 +90,23 @@ class _StoredRun:
                 return checkpoint in checkpoints
             if (file := group_file(name)) is not None:
                 return file.step >= first_step or (file.is_closed and file.role not in (Role.TRAIN, Role.TEACHER))
-            return has_model if name.startswith(_MODEL) else name not in retired
+            return has_model if name.startswith(_MODEL) else name.startswith(_NOT_RECORDS)
 
-        return [name for name in self.names if is_needed(name) and not (path / name).exists()]
+        return self.lacking(path, list(filter(is_needed, self.names)))
+
+    def already_in(self, folder: Path, checkpoints: Collection[str]) -> set[str]:
+        """Return the learner's files of `checkpoints` that an earlier download has left complete in `folder`."""
+        hashes = {
+            f"checkpoints/{checkpoint}/{file}": digest
+            for checkpoint in checkpoints
+            for file, digest in self.checkpoints.learner_hashes(checkpoint).items()
+        }
+        present = [name for name in hashes if (folder / name).is_file()]
+        return {name for name in present if hash_file(folder / name) == hashes[name]}
 
     def download(self, names: Collection[str], folder: Path) -> None:
         """Download files into `folder`, and join those that are stored in parts."""
+        shutil.rmtree(folder / PARTS, ignore_errors=True)  # A failed download may have left parts behind.
         self.store.get({part: folder / part for name in names for part in part_names(name, self._sizes)})
         join_parts(folder, names)
         for name in names:
@@ -92,55 +119,47 @@ def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
     """Check that `run.copy_to` is reachable, contains nothing but this run, and is not ahead of the run directory.
 
     Raises:
-        ConfigError: The URL is invalid, a package is missing, or the store has other files than the run's.
+        ConfigError: The URL is invalid, a package is missing, or the store belongs to another run or directory.
         ResourceError: The store is unreachable or denies access.
     """
     if not config.run.copy_to:
         return
     store, path = Store(config.run.copy_to), config.run_path
+    store.check_atomic_writes()
     if not new_run and not (path / "run.json").is_file():
         return
     with store_errors(store):
-        held = _read_remote_info(store)
+        held = read_stored_info(store)
+        owner = owner_of(read_claims(store))
         if held is None:
-            _check_unused(store)
+            if new_run or owner not in read_info(path).lineage:
+                _check_unused(store)
         elif new_run:
             raise ConfigError(
-                f"run.copy_to: {store.url} already holds run {held['run_id']}. Continue it with `quorum train "
+                f"run.copy_to: {store.url} already holds run {held.run_id}. Continue it with `quorum train "
                 f"--resume {store.url}`, or choose another URL."
             )
         else:
-            _check_same_run(store, held, path)
+            check_may_own(store, held, owner, path, read_info(path))
             _check_nothing_is_lost(_StoredRun(store), path)
     trust.agree([remote_groups.reading_approval(store.url)])  # The user has approved uploading there.
 
 
 def _check_unused(store: Store) -> None:
-    if store.sizes().keys() - {TABLE, remote_groups.FILE_NAME}:
+    names = {name for name in store.sizes() if not name.startswith(f"{OWNERS}/")}
+    if names - {TABLE, remote_groups.FILE_NAME, ".run.json.tmp"}:
         raise ConfigError(f"run.copy_to: {store.url} already contains other files. Choose an unused URL.")
     store.put(b"{}", TABLE)  # Fails now if the bucket is missing or read-only.
     store.remove(TABLE)
 
 
-def _check_same_run(store: Store, held: dict[str, Any], path: Path) -> None:
-    info = read_info(path)
-    if held["run_id"] != info.run_id:
-        raise ConfigError(
-            f"run.copy_to: {store.url} holds run {held['run_id']}, but this is run {info.run_id}. Choose another URL."
-        )
-    if held["incarnation"] > info.incarnation:
-        raise ConfigError(
-            f"run.copy_to: the run was resumed elsewhere, so {store.url} is newer than {path}. Remove the local "
-            f"directory and run `quorum train --resume {store.url}`, or choose another URL."
-        )
-
-
 def _check_nothing_is_lost(stored: _StoredRun, path: Path) -> None:
     """Refuse to repeat steps or to begin a record again, if the store still has the checkpoint or the record."""
-    needed = stored.needed_to_resume(path)
-    lost = [name for name in needed if name.endswith(".jsonl") and ("/" not in name or name.startswith("audit/"))]
-    if not (path / LATEST).exists():
-        lost += [name for name in needed if checkpoint_of(name) == stored.latest]
+    records = stored.lacking(path, stored.records())
+    lost = [name for name in records if name.endswith(".jsonl") and ("/" not in name or name.startswith("audit/"))]
+    resumed = stored.checkpoints.to_resume(Rollbacks(path))
+    if resumed > latest_name(path) and not (path / LATEST).exists():
+        lost += stored.lacking(path, [f"checkpoints/{resumed}"])
     if lost:
         raise ConfigError(
             f"{path} has lost {lost[0]}, but its copy still has that file. Restore it and continue with `quorum train "
@@ -152,13 +171,14 @@ def holds_run(url: str) -> bool:
     """Return whether the store holds a copy of a run. Raises ResourceError if the store cannot be reached."""
     store = Store(url)
     with store_errors(store):
-        return _read_remote_info(store) is not None
+        return read_stored_info(store) is not None
 
 
 def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     """Download what a resume needs from a run's remote copy. A directory that has the run gets only what it lacks.
 
-    Training steps from before the checkpoint stay in the store, where readers find them.
+    Training steps from before the checkpoint stay in the store, where readers find them. So do the checkpoints that
+    neither a rollback nor the export can use. After an error, the next call keeps the weights that have arrived.
 
     Args:
         url: The URL of the copy.
@@ -184,14 +204,14 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     refuse_run_dir_in_upload(path)
     held = _require_remote_info(store)
     if not is_vacant(path):
-        if not (path / "run.json").is_file() or read_info(path).run_id != held["run_id"]:
+        if not (path / "run.json").is_file() or read_info(path).run_id != held.run_id:
             raise already_exists_error(path)
-        if is_locked(path) or held["incarnation"] > read_info(path).incarnation:  # The resume reports either case.
+        if is_locked(path) or not _may_own(store, held, path):  # The resume reports either case.
             return path, words
     trust.agree([remote_groups.reading_approval(store.url)])
     with store_errors(store):
         stored = _StoredRun(store)
-    if stored.latest and stored.latest not in stored.checkpoints:
+    if stored.checkpoints.latest and not stored.checkpoints.up_to_latest():
         raise DataError(
             f"{store.url}/{LATEST} names an incomplete checkpoint. Upload that checkpoint again, or edit {LATEST} "
             "to name a complete checkpoint."
@@ -200,31 +220,83 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     return path, words
 
 
+def _may_own(store: Store, held: StoredInfo, path: Path) -> bool:
+    try:
+        with store_errors(store):
+            check_may_own(store, held, owner_of(read_claims(store)), path, read_info(path))
+    except NotTheOwner:
+        return False
+    return True
+
+
 def _restore(stored: _StoredRun, path: Path) -> None:
     """Download the files that `path` lacks to a temporary folder, and then move them there."""
-    names = stored.needed_to_resume(path)
-    if names:  # Only warnings are visible before the display starts.
-        _LOG.warning(f"Fetching {stored.store.url} into {path}.")
     is_in_place = path.exists()  # An empty directory may be a mount point, which no rename can replace.
     beside = path / FETCH_FOLDER if is_in_place else path.with_name(f".{path.name}{FETCH_FOLDER}")
+    with storage_errors(path):
+        for folder in SUBDIRECTORIES:
+            (beside / folder).mkdir(parents=True, exist_ok=True)
     try:
-        with storage_errors(path):
-            shutil.rmtree(beside, ignore_errors=True)  # A killed driver may have left it behind.
-            for folder in SUBDIRECTORIES:
-                (beside / folder).mkdir(parents=True)
         with store_errors(stored.store):
-            stored.download(names, beside)
-            index = {**remote_groups.read_index(path), **stored.index()}
-        with storage_errors(path):
-            remote_groups.write_index(beside, index)
-            if stored.latest and not latest_name(path):
-                (beside / LATEST).write_text(f"{stored.latest}\n", encoding="utf-8")
-            if is_in_place:
-                _move_files(beside, path)
-            else:
-                beside.rename(path)
-    finally:
-        shutil.rmtree(beside, ignore_errors=True)
+            names = _download_run(stored, path, beside)
+    except ResourceError as error:
+        error.add_note(f"Repeat the command to continue. It keeps the weights that have arrived in {beside}.")
+        raise
+    with storage_errors(path):
+        _remove_other_files(beside, names)
+        if is_in_place:
+            _move_files(beside, path)
+            shutil.rmtree(beside)
+        else:
+            beside.rename(path)
+
+
+def _download_run(stored: _StoredRun, path: Path, beside: Path) -> set[str]:
+    """Fill `beside` with what `path` needs for a resume, and return the names of those files."""
+    records = stored.lacking(path, stored.records())
+    stored.download(records, beside)
+    if "run.json" in records and stored.owner:
+        descend_from(beside, stored.owner)
+    rollbacks = Rollbacks(beside if GUARD_FILE in records else path)
+    config = stored_config(beside if "config.yaml" in records else path)
+    checkpoints = stored.checkpoints
+    retired = read_retired(path)
+    current = {name for name in checkpoints.manifests if f"checkpoints/{name}" not in retired}
+    discarded = {name for name in current if checkpoints.is_rolled_back(name, rollbacks)}
+    usable = [name for name in checkpoints.up_to_latest() if name in current - discarded]
+    resumed = latest_name(path) if (path / LATEST).exists() else max([latest_name(path), *usable])
+    wanted = set(usable) if _uses_every_checkpoint(config) else {resumed, *best_names(checkpoints.ranking)}
+    wanted &= {resumed, *usable} & current
+    names = stored.needed_with(wanted, resumed, path)
+    if records or names:  # Only warnings are visible before the display starts.
+        _LOG.warning(f"Fetching {stored.store.url} into {path}.")
+    stored.download(set(names) - stored.already_in(beside, wanted), beside)
+
+    index = {**remote_groups.read_index(path), **stored.index()}
+    own = {remote_groups.FILE_NAME: remote_groups.encode_index(index)} if index else {}
+    if resumed and not (path / LATEST).exists():
+        own[LATEST] = f"{resumed}\n"
+    for name, text in own.items():
+        write_atomic(beside / name, text)
+    record = FetchRecord(path, read_info(beside).incarnation) if "run.json" in records else read_fetch_record(path)
+    left = sorted(name for name in current - wanted if not (path / "checkpoints" / name).exists())
+    write_record(beside / fetch_record.FILE_NAME, replace(record, left_in_store=tuple(left)))
+    return {*records, *names, *own, fetch_record.FILE_NAME}
+
+
+def _uses_every_checkpoint(config: RunConfig) -> bool:
+    """Return whether a rollback or the export may choose a checkpoint that is neither the latest nor ranked."""
+    return "rollback" in config.guard.actions or (config.selects_model and not config.checkpoint.keep_best)
+
+
+def _remove_other_files(folder: Path, names: Collection[str]) -> None:
+    """Delete what an earlier download has left in the temporary `folder`, unless it is among `names`."""
+    for entry in sorted(folder.rglob("*"), reverse=True):
+        name = entry.relative_to(folder).as_posix()
+        if entry.is_file() and name not in names:
+            entry.unlink()
+        elif entry.is_dir() and name not in SUBDIRECTORIES and not any(entry.iterdir()):
+            entry.rmdir()
 
 
 def _move_files(source: Path, target: Path) -> None:
@@ -259,25 +331,11 @@ def fetch_records(url: str, folder: Path) -> Path:
     return path
 
 
-def _require_remote_info(store: Store) -> dict[str, Any]:
+def _require_remote_info(store: Store) -> StoredInfo:
     with store_errors(store):
-        held = _read_remote_info(store)
+        held = read_stored_info(store)
     if held is None:
         raise DataError(
             f"There is no run at {store.url}: run.json is missing. Give the URL that the run had as run.copy_to."
         )
     return held
-
-
-def _read_remote_info(store: Store) -> dict[str, Any] | None:
-    """Return the run ID and restart count from the remote copy's run.json, or None if that file does not exist."""
-    text = store.read("run.json")
-    if text is None:
-        return None
-    try:
-        info = json.loads(text)
-        return {"run_id": str(info["run_id"]), "incarnation": int(info["incarnation"])}
-    except (ValueError, TypeError, KeyError) as error:
-        raise DataError(
-            f"{store.url}/run.json does not describe a Quorum run ({one_line(error)}). Check the URL."
-        ) from error

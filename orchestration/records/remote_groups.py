@@ -10,6 +10,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import IO
 
@@ -85,7 +86,17 @@ def open_group_file(path: Path) -> Iterator[Path | IO[bytes]]:
 
 def _url_of(path: Path) -> str | None:
     folder = path.absolute().parent
-    return read_index(folder.parent).get(path.name) if folder.name == "groups" else None
+    file = folder.parent / FILE_NAME
+    if folder.name != "groups" or not file.is_file():
+        return None
+    status = file.stat()
+    return _cached_index(folder.parent, (status.st_ino, status.st_size, status.st_mtime_ns)).get(path.name)
+
+
+@lru_cache(maxsize=8)
+def _cached_index(run: Path, version: tuple[int, ...]) -> Index:
+    """Parse the index once for each `version` of its file, instead of once for each step that is read."""
+    return read_index(run)
 
 
 # ---- A run directory may come from someone else, so it must not choose the servers that Quorum contacts.

@@ -12,7 +12,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import IO
 
-from .store import OnProgress, Store
+from .owned_store import OwnedStore
+from .store import OnProgress
 
 FOLDER = "log_parts"
 MIN_PART_BYTES = 1 << 18
@@ -55,7 +56,7 @@ def join_parts(folder: Path, names: Iterable[str]) -> None:
 class RemoteLog:
     """The remote copy of one growing file."""
 
-    def __init__(self, store: Store, name: str, sizes: Mapping[str, int], on_progress: OnProgress) -> None:
+    def __init__(self, store: OwnedStore, name: str, sizes: Mapping[str, int], on_progress: OnProgress) -> None:
         """Continue the copy that the listing `sizes` shows, if there is one."""
         self._store, self._name, self._on_progress = store, name, on_progress
         self._is_stored = name in sizes
@@ -72,6 +73,10 @@ class RemoteLog:
             with store.open(names[-1]) as last:
                 last.seek(max(0, self._last_size - MIN_PART_BYTES))
                 self._tail = last.read()
+
+    def is_listed_in(self, sizes: Mapping[str, int]) -> bool:
+        """Return whether the listing `sizes` shows this file as it was last uploaded."""
+        return self._name in sizes and sum(sizes[part] for part in part_names(self._name, sizes)) == self._size
 
     def update(self, file: Path) -> None:
         """Upload the bytes that `file` has gained."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from quorum import __version__
-from quorum.configs.load import dump_config, migrated_overrides, read_places
+from quorum.configs.load import dump_config, migrated_overrides, read_places, read_tree
 from quorum.configs.places import PLACES_FILE, Places
 from quorum.configs.schema import RunConfig
 from quorum.errors import (
@@ -35,6 +35,7 @@ from quorum.utils.storage import storage_errors, write_atomic
 from quorum.utils.terminal import shell_quote
 
 from .code_record import record_code
+from .fetch_record import read_fetch_record
 from .jsonl import as_fields
 from .remote_logs import FOLDER as PARTS
 from .split_record import write_split_record
@@ -100,6 +101,13 @@ class RunInfo:
     """The ID that replaces `run_id` in experiment trackers if this directory is a copy of a run, otherwise empty."""
     steered: dict[str, Any] = field(default_factory=dict)
     """The steerable settings of the latest attempt, by which a resume notices an edit of `config.yaml`."""
+    drivers: tuple[str, ...] = ()
+    """The stored form of `lineage`. It is empty until the first resume."""
+
+    @property
+    def lineage(self) -> tuple[str, ...]:
+        """The IDs of the drivers that have written this directory, oldest first. A copy begins a new lineage."""
+        return self.drivers or (self.run_id,)
 
     def resume_command(self, path: Path) -> str:
         """Return the shell command that resumes the run stored in `path`."""
@@ -198,7 +206,12 @@ class RunDir:
         record_stretch(path, old.incarnation + 1, stretch)  # No later write may leave a change without its record.
         run = cls(path, old, lock)
         places = read_places(path)
-        if _is_copy(path, old, places):  # This comes first, because recording the new place hides the original.
+        driver = uuid.uuid4().hex[:12]
+        is_copy = original_of(path) is not None
+        ours["drivers"] = (driver,) if is_copy else (*old.lineage, driver)
+        if is_copy and not config.run.copy_to and _has_stored_url(path):  # The user's file must not bring it back.
+            overrides = [*overrides, "run.copy_to="]
+        if is_copy or _other_home(path, old, places):  # Recording the new place will hide the original.
             with storage_errors(path / TRACKERS_FILE):
                 (path / TRACKERS_FILE).unlink(missing_ok=True)
             run._write_info(copy_id=uuid.uuid4().hex[:12])
@@ -377,15 +390,41 @@ def read_info(path: Path) -> RunInfo:
         ) from exc
 
 
-def _is_copy(path: Path, info: RunInfo, places: Places) -> bool:
-    """Return whether the run in `path` last ran in another directory that still holds it. A moved run leaves none."""
+def descend_from(path: Path, driver: str) -> None:
+    """Add `driver` to the lineage of a fetched run. A driver may have died between its claim and its first upload."""
+    lineage = read_info(path).lineage
+    if driver not in lineage:
+        fields = json.loads((path / "run.json").read_bytes())
+        write_atomic(path / "run.json", json.dumps(fields | {"drivers": [*lineage, driver]}, indent=2) + "\n")
+
+
+def original_of(path: Path) -> Path | None:
+    """Return the directory from which `path` was copied since its last start. None if it was moved or fetched."""
+    info = read_info(path)
+    fetched = read_fetch_record(path)
+    if fetched.run_dir is None or fetched.incarnation != info.incarnation:
+        return _other_home(path, info, read_places(path))
+    return fetched.run_dir if _also_holds_run(fetched.run_dir, path, info) else None
+
+
+def _other_home(path: Path, info: RunInfo, places: Places) -> Path | None:
+    """Return the directory in which the run last ran, if it is not `path` and still holds the run."""
     if not places.history:
-        return False
+        return None
     last_path = places.history[-1].run_dir
+    return last_path if _also_holds_run(last_path, path, info) else None
+
+
+def _also_holds_run(other: Path, path: Path, info: RunInfo) -> bool:
     try:
-        return not last_path.samefile(path) and read_info(last_path).run_id == info.run_id
+        return not other.samefile(path) and read_info(other).run_id == info.run_id
     except (OSError, DataError):
         return False
+
+
+def _has_stored_url(path: Path) -> bool:
+    settings, _ = read_tree(path / "config.yaml")
+    return bool(settings.get("run", {}).get("copy_to"))
 
 
 def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Reads and writes the files of an object store, or of any other file system that fsspec supports."""
+"""Reads and writes the files of an object store or a mounted folder, through fsspec."""
 
 from __future__ import annotations
 
@@ -10,8 +10,14 @@ from typing import IO, Any
 
 from quorum.errors import ConfigError, QuorumError, ResourceError, one_line
 
-_PACKAGES = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "abfs": "adlfs", "az": "adlfs"}
-
+_PACKAGES = {
+    **dict.fromkeys(("s3", "s3a"), "s3fs"),
+    **dict.fromkeys(("gs", "gcs"), "gcsfs"),
+    **dict.fromkeys(("az", "abfs", "abfss"), "adlfs"),
+}
+"""The package of each object store's protocol. These stores need no folders, and replace an object atomically."""
+_GET_OPTIONS = {"s3fs": {"max_concurrency": 1}}
+"""s3fs continues a download after a dropped connection only if it reads the file as one stream."""
 
 # A file:// store is written in chunks of this size, so that progress is visible within a file.
 _CHUNK_BYTES = 8 << 20
@@ -38,23 +44,33 @@ class Store:
         if not folder.strip("/"):
             raise ConfigError(f"{url!r} does not name a folder in a store. Use a URL like s3://BUCKET/PREFIX.")
         self._is_local = protocol in ("file", "local")
+        self._package = _PACKAGES.get(protocol, "")
         try:
             from fsspec.core import url_to_fs
 
             options = {"auto_mkdir": True} if self._is_local else {}
             self._files, root = url_to_fs(self.url, use_listings_cache=False, **options)
         except ImportError as error:
-            package = "fsspec" if error.name == "fsspec" else _PACKAGES.get(protocol)
+            package = "fsspec" if error.name == "fsspec" else self._package
             why = f"{package} is not installed. Run `pip install {package}`." if package else str(error)
             raise ConfigError(f"Cannot open {url}: {why}") from error
         except ValueError as error:
             raise ConfigError(f"Cannot open {url}: {error}. Use a URL like s3://BUCKET/PREFIX.") from error
         self._root = str(root).rstrip("/")
 
-    def sizes(self) -> dict[str, int]:
-        """Return the size in bytes of every file, by name. Names that would lead out of a folder are skipped."""
-        found: Mapping[str, Mapping[str, Any]] = self._files.find(self._root, detail=True)
-        start = len(self._root) + 1
+    def check_atomic_writes(self) -> None:
+        """Raise ConfigError if an interrupted upload could damage a file in this kind of store."""
+        if not self._is_local and not self._package:
+            raise ConfigError(
+                f"run.copy_to: Quorum cannot replace files atomically at {self.url}, so an interrupted upload could "
+                "damage the copy. Use an s3://, gs:// or az:// URL, or a mounted folder as file:///PATH."
+            )
+
+    def sizes(self, folder: str = "") -> dict[str, int]:
+        """Return the size in bytes of every file, by its name in `folder`. Names that lead out of it are skipped."""
+        top = f"{self._root}/{folder}".rstrip("/")
+        found: Mapping[str, Mapping[str, Any]] = self._files.find(top, detail=True)
+        start = len(top) + 1
         sizes = {path[start:]: int(facts["size"]) for path, facts in found.items()}
         return {name: size for name, size in sizes.items() if {"", ".."}.isdisjoint(name.split("/"))}
 
@@ -92,7 +108,9 @@ class Store:
         for file in files.values():
             file.parent.mkdir(parents=True, exist_ok=True)
         if files:
-            self._files.get([f"{self._root}/{name}" for name in files], [str(file) for file in files.values()])
+            sources = [f"{self._root}/{name}" for name in files]
+            targets = [str(file) for file in files.values()]
+            self._files.get(sources, targets, **_GET_OPTIONS.get(self._package, {}))
 
     def remove(self, name: str) -> None:
         """Remove a file if it exists."""

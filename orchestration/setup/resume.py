@@ -29,7 +29,7 @@ from ..records.checkpoint import latest_checkpoint
 from ..records.code_record import code_changes
 from ..records.remote_fetch import fetch_run
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
-from ..records.run_dir import read_info, resolve_run
+from ..records.run_dir import original_of, read_info, resolve_run
 from ..records.store import is_url
 from ..records.stretches import Stretch
 from .checks.model_checks import check_same_rope
@@ -52,6 +52,7 @@ def resumed_config(
     old = stored_config(path)
     given = stored_config(path, overrides, registries(), source=config)
     _refuse_another_place(path, given, overrides)
+    given = _without_store_of_original(path, given, old, overrides)
     new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
     new = read_places(path).with_prompt_ids(new)
     trained = last_settings(path, old)
@@ -112,6 +113,23 @@ def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]
             f"Cannot resume into run.dir={given.run.dir}, because a run continues in its own directory, {path}. To "
             f"keep the original unchanged, copy it to {given.run.dir} and resume the copy."
         )
+
+
+def _without_store_of_original(path: Path, given: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:
+    """Unset the `run.copy_to` that a copied directory has inherited. Raise ConfigError if an override names it."""
+    url = old.run.copy_to.rstrip("/")
+    original = original_of(path)
+    if original is None or not url or given.run.copy_to.rstrip("/") != url:
+        return given
+    if any(word.partition("=")[0].strip() == "run.copy_to" for word in overrides):
+        raise ConfigError(
+            f"{path} is a copy of {original}, which owns {url}. Resume the copy by its path, without run.copy_to or "
+            "with another URL."
+        )
+    _LOG.warning(
+        f"{path} is a copy of {original}, so it is not uploaded to {url}. To upload it, set run.copy_to to another URL."
+    )
+    return changed(given, {"run.copy_to": ""})
 
 
 def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch | None = None) -> list[str]:

@@ -14,6 +14,7 @@ from quorum.orchestration.monitoring.alarms import RunAlarms
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, format_value
 from quorum.orchestration.monitoring.reward_metrics import reward_labels
+from quorum.orchestration.records.copy_lag import LAG, lag_metrics
 from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, stream_rows, supersession
 from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
@@ -95,6 +96,7 @@ MORE = {
     "learn/mfu_share": "MFU",
     "sync/seconds": "sync seconds",
     "vote/num_replicas": "voting workers",
+    LAG: "copy lag seconds",
     "guard/score": "guard score",
     "eval/health": "estimated accuracy",
 }
@@ -144,6 +146,8 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     config, info = stored_config(path), read_info(path)
     step, values = last_values(path)
     state = "running" if is_live(path) else ("killed" if info.state == "running" else info.state)
+    values.pop(LAG, None)  # The current lag replaces that of the last step.
+    values |= lag_metrics(path) if config.run.copy_to else {}
     done = 0 if step is None else step + 1
     head = f"{state}  step {done}/{config.run.num_steps}  restarts {info.restarts}  {info.message}"
     parts: list[RenderableType] = [Text(escape_control_characters(head.rstrip()), style="bold")]

@@ -100,7 +100,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         ResourceError: The remote storage cannot be reached.
         StorageError: The upload is still incomplete.
     """
-    from quorum.orchestration.records.copy_process import PENDING_FILE
+    from quorum.orchestration.records.copy_lag import PENDING_FILE
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
     from quorum.orchestration.records.store import is_url

@@ -319,8 +319,8 @@ def _grade(run: RunReader, step: int, references: References, grader: Grader, *,
 
     if (file := run.greedy_files().get(step)) is None:
         raise DataError(
-            f"The first or last evaluation of {run.path} has no greedy completions. Remove that directory and run the "
-            "command again."
+            f"The first or last evaluation of {run.path} has no greedy completions. Move that directory away and run "
+            "the command again."
         )
     main, scores = run.evaluation_files[step], read_scored(file.path, references, grader)
     greedy = {score.prompt_id: value(score) for score in scores}

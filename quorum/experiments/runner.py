@@ -119,8 +119,8 @@ class ArmRun:
         different = result_differences(held, wanted) if self.has_parent_model(held.model.path) else ["starts_from"]
         if different:
             raise ConfigError(
-                f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move or "
-                "remove it, or choose another directory with --out."
+                f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move it "
+                "away, or choose another directory with --out."
             )
         if is_locked(self.path):
             return "running"

@@ -66,7 +66,7 @@ def check_stages(runs: Sequence[ArmRun], selected: Sequence[ArmRun]) -> None:
         elif parent in selected and parent.status() == "new" and run.status() != "new":
             problems.append(
                 f"{run.name} was trained from a model of {parent.name}, whose run is gone. "
-                f"Restore {parent.path}, or remove {run.path} to train both again."
+                f"Restore {parent.path}, or move {run.path} away to train both again."
             )
         elif run in selected and parent not in selected and "done" not in (parent.status(), run.status()):
             problems.append(f"{run.name} starts from {parent.name}, which has not finished. Add --arm {parent.arm}.")

@@ -30,7 +30,7 @@ def require_replaceable(path: Path, kind: str, is_own: Recognizer) -> None:
 def require_empty(folder: Path) -> None:
     """Raise ConfigError if `folder` holds anything, which the files that a command generates might replace."""
     if folder.is_dir() and any(folder.iterdir()):
-        raise ConfigError(f"{folder} is not empty. Delete it if you no longer need its files, or choose a new folder.")
+        raise ConfigError(f"{folder} is not empty. Choose a new or empty folder.")
 
 
 def has_keys(*keys: str) -> Recognizer:

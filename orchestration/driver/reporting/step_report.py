@@ -22,6 +22,7 @@ from ...monitoring.trackers.fan_out import MetricsWriter
 from ...monitoring.trackers.sink import StepFacts
 from ...monitoring.vote_metrics import vote_metrics
 from ...records.checkpoint import LoopState
+from ...records.copy_lag import lag_metrics
 from ...records.label_history import Visit
 from ..groups.rollout_manager import RolloutManager
 from ..groups.votes import StepVote
@@ -134,6 +135,7 @@ class StepReporter:
         values |= utilization.utilization_metrics(self._run.actors.plan, values, needed) | synced
         values |= utilization.device_throughput(self._run.actors.plan, values, generating)
         values |= gpu_metrics(collect_samples(self._run.actors), (*clock.before, *clock.spans))
+        values |= lag_metrics(self._run.run_dir.path) if self._config.run.copy_to else {}
         between_phases = times["time/vote_seconds"] + times["time/wait_seconds"]
         in_phases = self._rollout.host_seconds + stats.host_seconds + synced.get(HOST_WAIT, 0.0)
         values[HOST_WAIT] = between_phases + in_phases

@@ -12,7 +12,7 @@ from quorum.cli.main import app
 from quorum.cli.train import _finish_upload
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.orchestration.jobs import fetch_copy
-from quorum.orchestration.records.copy_process import PENDING_FILE
+from quorum.orchestration.records.copy_lag import PENDING_FILE
 from quorum.orchestration.records.remote_copy import RemoteCopy
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.records.store import Store

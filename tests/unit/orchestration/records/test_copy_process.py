@@ -12,13 +12,20 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from rich.console import Console
 from typer.testing import CliRunner
 
 from quorum.cli.main import app
+from quorum.cli.top import frame
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.errors import Interrupted, StorageError
-from quorum.orchestration.records.copy_process import COMMAND, PENDING_FILE, CopyProcess, background_copy
+from quorum.orchestration.records.copy_lag import LAG, PENDING_FILE, lag_metrics, record_copied_until
+from quorum.orchestration.records.copy_process import COMMAND, CopyProcess, background_copy
+from quorum.orchestration.records.remote_copy import RemoteCopy
+from quorum.orchestration.records.remote_fetch import fetch_run
+from quorum.orchestration.records.remote_owner import NotTheOwner
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.records.store import Store
 from tests.support.builders import run_config
 from tests.support.source_rules import ROOT
 
@@ -28,7 +35,7 @@ SECONDS = 60.0
 def make_run(tmp_path: Path) -> tuple[Path, Path, str]:
     """Create a run directory with one file. Return it, the store's folder and the copy's URL."""
     run, store = tmp_path / "run", tmp_path / "store"
-    run.mkdir()
+    RunDir.create(run_config(run), "hash").close()
     (run / "ledger.jsonl").write_text("1\n")
     return run, store, f"file://{store}/a"
 
@@ -54,7 +61,7 @@ def test_store_outage_is_logged_once_and_the_upload_catches_up(
         store.unlink()
         assert process.stop(SECONDS)
     assert (store / "a" / "metrics.jsonl").read_text() == "meanwhile\n"
-    assert [record.getMessage().split()[3] for record in caplog.records] == ["failed", "works"]
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"] and "works again" in caplog.text
 
 
 def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
@@ -63,7 +70,6 @@ def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
     run, store, url = make_run(tmp_path)
     store.write_text("no folder")
     began = time.monotonic()
-    (run / "run.json").write_text("{}")
     config = run_config(run, run={"copy_to": url}, deadlines={"save_seconds": 1})
     with pytest.raises(Interrupted), background_copy(config, run, lambda name, detail: None):
         raise Interrupted(signal.SIGTERM)
@@ -94,14 +100,48 @@ def test_incomplete_upload_fails_the_run_and_a_resume_completes_it(tmp_path: Pat
     assert (store / "a" / "model" / "config.json").exists() and not (run / PENDING_FILE).exists()
 
 
+@pytest.mark.slow
+def test_driver_that_has_lost_its_store_warns_and_ends_with_an_error(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run, _, url = make_run(tmp_path)
+    RemoteCopy(run, Store(url)).copy()
+    other, _ = fetch_run(url, [f"run.dir={tmp_path / 'other'}"])
+    RunDir.resume(other, run_config(other, run={"copy_to": url})).close()
+    RemoteCopy(other, Store(url)).copy()
+    with pytest.raises(NotTheOwner, match=f"only in {run}.*run.copy_to=NEW_URL"):
+        with background_copy(run_config(run, run={"copy_to": url}), run, lambda name, detail: None):
+            wait_until(lambda: "no longer uploaded" in caplog.text)
+    assert "restarted" not in caplog.text
+
+
+def test_lag_shows_in_top_with_an_alarm_until_a_round_succeeds(tmp_path: Path) -> None:
+    run, url = tmp_path / "run", f"file://{tmp_path}/store"
+    RunDir.create(run_config(run, run={"copy_to": url}), "hash").close()
+    (run / PENDING_FILE).touch()
+    record_copied_until(run, time.time() - 4000)
+    console = Console(width=200, record=True)
+    console.print(frame(run, {}, ""))
+    shown = console.export_text()
+    assert "copy lag seconds" in shown and f"alarm: {LAG} is 4,0" in shown
+    process = CopyProcess(run, url)
+    assert process.stop(SECONDS) and lag_metrics(run)[LAG] < SECONDS
+
+
 SLOW_STORE = """
 import time
 from fsspec import register_implementation
 from fsspec.implementations.memory import MemoryFileSystem
 
 class Slow(MemoryFileSystem):
+    @classmethod
+    def _strip_protocol(cls, path):
+        return super()._strip_protocol(path.removeprefix("slow://"))
+
     def put_file(self, lpath, rpath, callback, **options):
-        open(lpath + ".begun", "w").close()
+        super().put_file(lpath, rpath)
+        if lpath.endswith("report.html"):
+            open(lpath + ".begun", "w").close()
         for _ in range(40 if lpath.endswith("report.html") else 0):
             time.sleep(0.1)
             callback.relative_update(1)

@@ -14,7 +14,9 @@ from quorum.orchestration.records.checkpoint_files import being_read
 from quorum.orchestration.records.jsonl import append_rows
 from quorum.orchestration.records.model_folder import LISTING, has_model, install_model
 from quorum.orchestration.records.remote_copy import RemoteCopy
+from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.records.store import Store
+from tests.support.builders import run_config
 from tests.support.checkpoints import checkpoints, save, state
 
 
@@ -92,6 +94,7 @@ def contents(folder):
 @pytest.mark.parametrize("has_listing", [True, False])
 def test_export_keeps_added_and_edited_files_and_replaces_its_own(tmp_path, has_listing):
     run, store = tmp_path / "run", tmp_path / "store"
+    RunDir.create(run_config(run), "hash").close()
     install(run, {"model-00001-of-00001.safetensors": "old", "README.md": "card", "vocab.json": "words"})
     mirror = RemoteCopy(run, Store(store.as_uri()))
     mirror.copy()
@@ -109,6 +112,7 @@ def test_export_keeps_added_and_edited_files_and_replaces_its_own(tmp_path, has_
 
 def test_model_that_has_lost_its_weights_does_not_replace_the_stored_one(tmp_path):
     run, store = tmp_path / "run", tmp_path / "store"
+    RunDir.create(run_config(run), "hash").close()
     install(run, {"model.safetensors": "old", "README.md": "old card"})
     mirror = RemoteCopy(run, Store(store.as_uri()))
     mirror.copy()

@@ -24,7 +24,7 @@ from quorum.orchestration.records.remote_fetch import check_copy_to, fetch_run
 from quorum.orchestration.records.retired import retire
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from quorum.orchestration.records.split_record import with_held_out, write_split_record
-from quorum.orchestration.records.store import Store
+from quorum.orchestration.records.store import _PACKAGES, Store
 
 URL = "goes://bucket/runs/a"
 
@@ -63,7 +63,8 @@ fsspec.register_implementation("goes", FlakyStore, clobber=True)
 
 
 @pytest.fixture(autouse=True)
-def store() -> Iterator[None]:
+def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setitem(_PACKAGES, "goes", "fsspec")
     FlakyStore.store.clear()
     FlakyStore.pseudo_dirs[:] = [""]
     FlakyStore.changes_left = 10**9
@@ -127,7 +128,7 @@ def test_restored_run_is_identical_and_is_not_uploaded_again(tmp_path: Path) -> 
     back, words = fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])
     assert words[0] == f"run.copy_to={URL}" and (back / "split.json").is_file()
     files = {file.relative_to(run) for file in run.rglob("*") if file.is_file()}
-    assert {file.relative_to(back) for file in back.rglob("*") if file.is_file()} == files - {Path("lock")}
+    assert {file.relative_to(back) for file in back.rglob("[!.]*") if file.is_file()} == files - {Path("lock")}
     assert all((back / file).read_bytes() == (run / file).read_bytes() for file in files - {Path("lock")})
     FlakyStore.changes_left = 0
     RemoteCopy(back, Store(URL)).copy()
@@ -191,7 +192,7 @@ def test_model_is_uploaded_before_the_rest_of_the_checkpoints(
     monkeypatch.setattr(mirror_module, "LOOK_SECONDS", -1.0)
     RemoteCopy(run, Store(URL)).copy()
     if is_exported_midway:
-        assert sent[-6:] == ["checkpoints", "model", "model", *["checkpoints"] * 3]
+        assert sent[-5:] == ["checkpoints", "model", "model", *["checkpoints"] * 2]
     else:
         assert sent[:3] == ["run.json", "model", "model"]
     assert newest_in(fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])[0]) == "1.0"
@@ -266,7 +267,7 @@ def test_local_run_older_than_its_copy_is_refused(tmp_path: Path) -> None:
     back, _ = fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])
     RunDir.resume(back, config(back)).close()
     RemoteCopy(back, Store(URL)).copy()
-    with pytest.raises(ConfigError, match="resumed elsewhere"):
+    with pytest.raises(ConfigError, match="continued in another directory"):
         check_copy_to(config(run), new_run=False)
 
 
