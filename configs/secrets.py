@@ -22,7 +22,7 @@ _KNOWN = re.compile(
 )
 """Matches token formats of Hugging Face, GitHub, OpenAI, AWS, Anthropic, Google, GitLab, W&B and Slack, and JWTs."""
 _PRIVATE_KEY = re.compile(r"(?:-----BEGIN [A-Z ]*PRIVATE KEY|PuTTY-User-Key-File-\d)[\s\S]{0,200}?[A-Za-z\d+/]{40}")
-_PASSWORD_IN_URL = re.compile(r"://(?:[^/\s:@]*:(?!\$\{\w+\}@)[^/\s@]+|(?=[a-z]*\d)[a-z\d]{20,})@", re.IGNORECASE)
+_PASSWORD_IN_URL = re.compile(r"://(?:[^/\s:@\"]*:(?!\$\{\w+\}@)[^/\s@]+|(?=[a-z]*\d)[a-z\d]{20,})@", re.IGNORECASE)
 """Matches `user:password@` and `token@`. A reference such as `user:${TOKEN}@`, which pip expands, reveals nothing."""
 _FORMATS = {
     _KNOWN: "what looks like an access token",
@@ -109,9 +109,9 @@ def hide_secrets(values: Mapping[str, Any]) -> dict[str, Any]:
     return {name: hide(name, value) for name, value in values.items()}
 
 
-def has_credentials(text: str, *, is_code: bool) -> bool:
-    """Return whether the content of a file holds a secret. In source code, a URL's password is usually an example."""
-    if _KNOWN.search(text) or _PRIVATE_KEY.search(text) or (not is_code and _PASSWORD_IN_URL.search(text)):
+def has_credentials(text: str, *, with_urls: bool) -> bool:
+    """Return whether the content of a file holds a secret. A URL's password counts only with `with_urls`."""
+    if _KNOWN.search(text) or _PRIVATE_KEY.search(text) or (with_urls and _PASSWORD_IN_URL.search(text)):
         return True
     if any(value in text for value in secrets_of(os.environ).values()):
         return True

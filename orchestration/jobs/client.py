@@ -98,7 +98,7 @@ class Submission:
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
     """The Ray runtime environment that the user gave. Its environment variables take precedence over Quorum's."""
     named_paths: tuple[str, ...] = ()
-    """The paths in `working_dir` that the settings name. They are uploaded even if they are hidden."""
+    """The paths in `working_dir` that the settings name. They are uploaded besides the Python files."""
 
     @property
     def changes(self) -> tuple[str, ...]:

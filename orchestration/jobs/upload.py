@@ -5,26 +5,25 @@ from __future__ import annotations
 import glob
 import logging
 import os
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 
 from quorum.configs.secrets import has_credentials
-from quorum.errors import join_names
+from quorum.errors import ConfigError, join_names
+from quorum.utils.text_files import read_text
 
 RUNS = "/runs/"
 """The pattern of the run directories, which are never uploaded."""
-MAX_SEARCHED_BYTES = 256 << 10
-"""The size above which a file counts as data, and is not searched for secrets."""
+LIST_FILE = ".quorum-upload"
+"""The file in which a user lists further files, folders and globs to upload, one per line."""
 MAX_LISTED = 20
-_CREDENTIALS = re.compile(
-    r"(?:.*[._-])?(?:credentials?|secrets?|passwords?|api[_-]?keys?|access[_-]?keys|service[_-]?account|kubeconfig)"
-    r"(?:\.[\w.]+)?|client_secret.*|(?:(?:hf|auth|access|api)[_-])?token(?:\.(?:txt|json))?|id_(?:rsa|dsa|ecdsa|ed25519)\w*"
-    r"|(?:credentials|secrets)[_-].*|_?netrc|.*\.(?:env|pem|key|p12|pfx|ppk|jks|keystore|keytab|kdbx|tfvars|tfstate)",
-    re.IGNORECASE,
+_PROJECT_FILES = (
+    *("*.py", "*.so", "pyproject.toml", "setup.cfg", "requirements*.txt", "uv.lock"),
+    *("*.egg-info/*", "*.dist-info/*"),
 )
-"""Matches the names of files and folders that usually hold credentials."""
+"""The patterns of Python modules and of a project's metadata, which declares its plug-ins and dependencies."""
 # Extensions of the files that a run may read from a model or data directory. Files with other extensions may be left
 # out of the upload to the cluster without causing an error.
 _READ_SUFFIXES = frozenset(
@@ -43,18 +42,24 @@ class Upload:
     hidden: list[Path] = field(default_factory=list)
     """The hidden files and folders that are left out, and the links to any."""
     credentials: list[Path] = field(default_factory=list)
-    """The files that are left out because of their names or contents."""
+    """The files that are left out because of their contents."""
+    unused: list[Path] = field(default_factory=list)
+    """The files that are left out because they are neither Python code nor metadata, and nothing names them."""
     named_credentials: list[Path] = field(default_factory=list)
-    """The files that look like credentials, but are uploaded because the configuration names them."""
+    """The files that look like credentials, but are uploaded because the settings or `LIST_FILE` name them."""
+
+    @property
+    def size(self) -> int:
+        """The total size of the selected files, in bytes."""
+        return sum((self.top / name).stat().st_size for name in self.files)
 
     def notes(self) -> list[str]:
         """Return the sentences that tell the user what is left out."""
         kinds = {
             "leaves out these hidden files": self.hidden,
+            f"leaves out these files, which no setting names (to add one, list it in {LIST_FILE})": self.unused,
             "leaves out these files, which seem to hold credentials": self.credentials,
-            "includes these files, which seem to hold credentials, because the settings name them": (
-                self.named_credentials
-            ),
+            "includes these files, which seem to hold credentials, because you have named them": self.named_credentials,
         }
         return [
             f"The upload of {self.top} {what}: {join_names(sorted(map(str, paths)), MAX_LISTED)}"
@@ -72,21 +77,25 @@ class Upload:
 
 
 def select_upload(directory: Path, excludes: Sequence[str] = (), named: Iterable[str] = ()) -> Upload:
-    """Select the files of `directory` to upload.
+    """Select the Python files and the metadata in `directory`, and what `named` and its `LIST_FILE` name.
 
     Args:
         directory: The job's working directory, or a Python package.
         excludes: Patterns to leave out, besides those of Ray, .gitignore and .rayignore.
         named: The relative paths and globs in the job's settings. They may be hidden. Only a file that is named by
             itself may hold credentials.
+
+    Raises:
+        ConfigError: A line of `LIST_FILE` adds no file to the upload.
     """
     from ray._private import ray_constants
     from ray._private.runtime_env import packaging  # Ray has no public API for its exclusion rules.
 
     upload = Upload(Path(os.path.abspath(directory)))
     top = upload.top
-    wanted = {Path(os.path.normpath(name)) for name in named}
-    needed = wanted.union(*(matching_files(top, str(name)) for name in wanted))
+    listed = _listed_paths(top)
+    wanted = {Path(os.path.normpath(name)) for name in (*named, *listed)}
+    needed = wanted.union(*(_matches(top, str(name)) for name in wanted))
     on_the_way = {folder for name in needed for folder in name.parents}
 
     def is_left_out(path: Path) -> bool:
@@ -97,9 +106,10 @@ def select_upload(directory: Path, excludes: Sequence[str] = (), named: Iterable
         if name not in needed and _is_hidden(path, top / start):
             upload.hidden.append(name)
             return True
-        if path.is_file() and _is_credential(path, name.relative_to(start)):
-            (upload.named_credentials if name in wanted else upload.credentials).append(name)
-            return name not in wanted
+        is_named = name in needed or start != Path()
+        if path.is_file() and not is_named and not any(map(name.match, _PROJECT_FILES)):
+            upload.unused.append(name)
+            return True
         return False
 
     def add(path: Path) -> None:
@@ -112,7 +122,27 @@ def select_upload(directory: Path, excludes: Sequence[str] = (), named: Iterable
     reads_gitignore = os.environ.get(ray_constants.RAY_RUNTIME_ENV_IGNORE_GITIGNORE, "0") != "1"
 
     packaging._dir_travel(top, [is_excluded, is_left_out], add, reads_gitignore, logging.getLogger(__name__))
+    if upload.size <= ray_constants.DASHBOARD_CLIENT_MAX_SIZE:  # A larger upload is refused anyway.
+        _leave_out_credentials(upload, wanted)
+    _check_listed(upload, listed)
     return upload
+
+
+def _listed_paths(top: Path) -> list[str]:
+    if not (top / LIST_FILE).is_file():
+        return []
+    lines = [line.strip() for line in read_text(top / LIST_FILE).splitlines()]
+    return [line for line in lines if line and not line.startswith("#")]
+
+
+def _check_listed(upload: Upload, listed: Iterable[str]) -> None:
+    uploaded = upload.files.union(*(file.parents[:-1] for file in upload.files))
+    for pattern in listed:
+        if uploaded.isdisjoint(_matches(upload.top, pattern)):
+            raise ConfigError(
+                f"{upload.top / LIST_FILE} lists {pattern}, but that adds no file to the upload. Give a file, folder "
+                f"or glob inside {upload.top}, and check that .gitignore and .rayignore do not exclude it."
+            )
 
 
 def _is_hidden(path: Path, start: Path) -> bool:
@@ -122,27 +152,39 @@ def _is_hidden(path: Path, start: Path) -> bool:
     return any(part.startswith(".") for part in (*path.relative_to(start).parts, *target.relative_to(shared).parts))
 
 
-def _is_credential(file: Path, name: Path) -> bool:
-    """Return whether a file seems to hold credentials. Python modules such as `secrets.py` are judged by content."""
-    is_code = file.suffix == ".py"
-    if not is_code and any(map(_CREDENTIALS.fullmatch, (*name.parts, file.resolve().name))):
-        return True
-    if file.stat().st_size > MAX_SEARCHED_BYTES:
-        return False
+def _leave_out_credentials(upload: Upload, wanted: set[Path]) -> None:
+    for name in sorted(upload.files):
+        status = (upload.top / name).stat()
+        if _has_credentials(upload.top / name, (status.st_size, status.st_mtime_ns)):
+            (upload.named_credentials if name in wanted else upload.credentials).append(name)
+    upload.files.difference_update(upload.credentials)
+
+
+@lru_cache(maxsize=10_000)
+def _has_credentials(file: Path, version: tuple[int, int]) -> bool:
+    """Search each `version` of a file for credentials only once, although a submission selects its files repeatedly."""
     try:
-        return has_credentials(file.read_text(encoding="utf-8", errors="replace"), is_code=is_code)
+        text = file.read_text(encoding="utf-8", errors="replace")
     except PermissionError:  # Another user keeps this file private.
         return True
+    is_code = file.suffix == ".py"  # A URL with a password is usually an example there.
+    is_binary = "\0" in text  # Random bytes often resemble such a URL.
+    return has_credentials(text, with_urls=not is_code and not is_binary)
+
+
+def _matches(folder: Path, pattern: str) -> set[Path]:
+    """Return the files and folders that a name or glob refers to, relative to `folder`."""
+    names = [pattern] if os.path.exists(folder / pattern) else glob.glob(pattern, root_dir=folder, recursive=True)
+    return {Path(os.path.normpath(name)) for name in names}
 
 
 def matching_files(folder: Path, pattern: str) -> set[Path]:
     """Return the files that a file name, directory name or glob refers to, relative to `folder`."""
-    names = [pattern] if os.path.exists(folder / pattern) else glob.glob(pattern, root_dir=folder, recursive=True)
     files = set()
-    for name in names:
+    for name in _matches(folder, pattern):
         if (folder / name).is_dir():
             inside = glob.glob("**", root_dir=folder / name, recursive=True)  # Skips hidden files and folders.
             files |= {Path(name, file) for file in inside if Path(file).suffix in _READ_SUFFIXES}
         else:
-            files.add(Path(name))
+            files.add(name)
     return {Path(os.path.normpath(file)) for file in files if (folder / file).is_file()}

@@ -5,6 +5,7 @@ The upload must fit Ray's size limit, and it must contain every local file that 
 
 from __future__ import annotations
 
+import glob
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,8 +27,8 @@ from .upload import Upload, matching_files, select_upload
 NUM_LARGEST = 3
 """How many of the largest files or folders to name in the error about a working directory that is too large."""
 HOW_TO_EXCLUDE = (
-    "List large files in .rayignore, keep data and models on storage that the nodes share, or pass --working-dir none "
-    "if the nodes already have everything."
+    "Keep data and models on storage that the nodes share, list other large files in .rayignore, or pass "
+    "--working-dir none if the nodes already have everything."
 )
 # The directory of the demo data. It is installed with Quorum on every node, so a job need not upload it.
 _SHIPPED_DATA = "data/demo/"
@@ -100,11 +101,15 @@ def named_paths(config: RunConfig, source: str, working_dir: Path) -> list[str]:
 
 
 def paths_among(settings: Mapping[str, Any], working_dir: Path) -> list[str]:
-    """Return the values in the nested `settings` that are paths in `working_dir`, with a prepared set's other files."""
+    """Return the paths and globs in `working_dir` among the nested `settings`, with a prepared set's other files."""
     paths = [Path(value) for _, value in flattened(settings) if isinstance(value, str) and value]
+    globs = [value for name, value in flattened(settings) if isinstance(value, str) and is_path_setting(name)]
+    globs = [value for value in globs if glob.has_magic(value) and not os.path.isabs(value)]
+    matched = [file for value in globs for file in matching_files(working_dir, value)]
     paths += [beside for path in paths if path.suffix == ".parquet" for beside in prepared_paths(path)]
+    paths += [beside for file in matched if file.suffix == ".parquet" for beside in prepared_paths(file)[1:]]
     inside = [path for path in paths if not path.is_absolute() and path.parts and ".." not in path.parts]
-    return sorted({str(path) for path in inside if os.path.exists(working_dir / path)})
+    return sorted({*globs, *(str(path) for path in inside if os.path.exists(working_dir / path))})
 
 
 def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:

@@ -187,14 +187,16 @@ def write(folder: Path, sizes: dict[str, int]) -> Path:
     return folder
 
 
-def test_oversized_upload_error_lists_the_largest_entries(tmp_path: Path) -> None:
-    work = write(tmp_path, {"models/a.bin": 70 * MIB, "models/b.bin": 20 * MIB, "my.yaml": 10})
-    check_upload(select_upload(work))
-    write(work, {"data.parquet": 10 * MIB})
+def test_oversized_upload_error_lists_the_largest_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ray._private.ray_constants.DASHBOARD_CLIENT_MAX_SIZE", 100)
+    work = write(tmp_path, {"models/a.bin": 70, "models/b.bin": 20, "my.py": 1, "unused.bin": 1000})
+    named = ["models", "data.parquet"]
+    check_upload(select_upload(work, named=named))
+    write(work, {"data.parquet": 10})
     with pytest.raises(ConfigError, match=r"data.parquet.*\.rayignore"):
-        check_upload(select_upload(work))
+        check_upload(select_upload(work, named=named))
     (work / ".rayignore").write_text("models/\n")
-    check_upload(select_upload(work))
+    check_upload(select_upload(work, named=named))
 
 
 def test_proxy_size_limit_gives_the_same_advice(tmp_path: Path, ray: FakeRay, jobs: Jobs) -> None:

@@ -39,7 +39,7 @@ def test_variables_and_packages_reach_the_job_and_later_submissions(ray: FakeRay
     done = quorum("submit", "my.yaml", "--runtime-env=env.yaml", "--env", "B=x=y", "--env", "NCCL_DEBUG=INFO")
     assert done.exit_code == 0, done.output
     first = ray.sent[0]["runtime_env"]
-    assert first["pip"] == ["emoji"] and ray.packed[0] == {"my.yaml", "prompts.jsonl", "env.yaml"}
+    assert first["pip"] == ["emoji"] and ray.packed[0] == {"my.yaml", "prompts.jsonl"}
     assert first["env_vars"].items() >= {"A": "file", "B": "x=y", "NCCL_DEBUG": "INFO"}.items()
     assert "RAY_JOB_STOP_WAIT_TIME_S" in first["env_vars"]
     ray.end("quorum-a-1", "FAILED")

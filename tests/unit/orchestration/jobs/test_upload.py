@@ -1,14 +1,16 @@
-"""Tests that a job uploads no hidden file and no credentials, unless its settings name the file."""
+"""Tests that a job uploads only what its run uses, and no credentials that the user has not named."""
 
 from __future__ import annotations
 
 import json
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from quorum.orchestration.jobs.upload import select_upload
 from tests.support.sample_data import write_set
+from tests.support.source_rules import ROOT
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 from tests.unit.orchestration.jobs.test_runtime_env import CONFIG, bench, quorum, work, write  # noqa: F401
 
@@ -16,23 +18,22 @@ BASICS = {"my.yaml", "prompts.jsonl"}
 RANDOM = "0a1b2c3d" * 4
 PRIVATE_KEY = f"-----BEGIN OPENSSH PRIVATE KEY-----\n{RANDOM * 2}\n"
 HIDDEN = (".ssh/id_ed25519", ".git-credentials", ".envrc", ".pypirc", ".kube/config", "a/b/.env", "a/.aws/config")
-CREDENTIALS = {
-    **dict.fromkeys(("credentials.json", "a/b/secrets.yaml", "prod.env", "a.pem", "id_rsa", "kubeconfig"), "x"),
-    **dict.fromkeys(("secrets/database", "client_secret_1.json", "hf_token.txt", "me_accessKeys.csv"), "x"),
-    "deploy": PRIVATE_KEY,
-    "project-1.json": json.dumps({"private_key": PRIVATE_KEY}),
-    "notes.txt": "hf_" + RANDOM,
-    "start.sh": f"export JUDGE_API_KEY={RANDOM}",
-    "client.py": f'connect(api_key="{RANDOM}")',
-    "pip.conf": "index-url = https://me:pass@index.example/simple",
+UNUSED = {
+    **dict.fromkeys(("credentials.json", "a/b/secrets.yaml", "id_rsa", "notes.txt"), "x"),
+    "database.ini": "password = hunter2",
+    "study.ipynb": " " * 300_000 + "hf_" + RANDOM,
 }
-INNOCENT = {
+CREDENTIALS = {
+    "client.py": f'connect(api_key="{RANDOM}")',
+    "generated.py": "#" * 300_000 + f"\nKEY = 'hf_{RANDOM}'",
+    "requirements.txt": "--index-url https://me:pass@index.example/simple",
+}
+PROJECT = {
     "code/secrets.py": 'api_key = os.environ["API_KEY"]  # As in https://user:password@host',
     "code/runs/tokens.py": "",
-    "environment.py": "",
-    "model/tokenizer.json": json.dumps({"eos_token": "<|reserved_special_token_100|>"}),
-    "rows.jsonl": json.dumps({"key": RANDOM, "prompt": "Guess the password: apple"}),
-    "odd [name] *.txt": "",
+    "odd [name] *.py": "",
+    "pyproject.toml": "",
+    "mine.egg-info/entry_points.txt": "",
 }
 
 
@@ -42,12 +43,47 @@ def submit(*words: str) -> str:
     return done.output
 
 
-def test_hidden_files_and_credentials_are_left_out_and_listed(ray: FakeRay) -> None:
-    write(dict.fromkeys([*HIDDEN, "runs/a/config.yaml"], "x") | CREDENTIALS | INNOCENT)
-    hidden, credentials, *_ = submit("my.yaml").splitlines()
-    assert ray.packed == [BASICS | set(INNOCENT)]
+def test_only_python_files_metadata_and_named_files_are_uploaded(ray: FakeRay) -> None:
+    write(dict.fromkeys([*HIDDEN, "runs/a/config.yaml"], "x") | UNUSED | CREDENTIALS | PROJECT)
+    hidden, unused, credentials, *_ = submit("my.yaml").splitlines()
+    assert ray.packed == [BASICS | set(PROJECT)]
     assert hidden.endswith(": .envrc, .git-credentials, .kube, .pypirc, .ssh, a/.aws, a/b/.env")
+    assert unused.endswith(f"list it in .quorum-upload): {', '.join(sorted(UNUSED))}")
     assert credentials.endswith(f": {', '.join(sorted(CREDENTIALS))}")
+
+
+def test_list_file_adds_files_folders_and_globs_which_are_still_checked(ray: FakeRay) -> None:
+    vocabulary = json.dumps({"://": 1, "a": 2, "@": 3}, separators=(",", ":"))
+    added = {"rubric.md": "x", "assets/deep/vocab.json": vocabulary, "tables/a.csv": "x"}
+    write(added | {"assets/deploy": PRIVATE_KEY, "assets/.env": "x", "tables/a.ini": "x"})
+    write({".quorum-upload": "# For the judge\nrubric.md\n\nassets/\ntables/*.csv\n"})
+    assert "credentials: assets/deploy" in submit("my.yaml")
+    assert ray.packed == [BASICS | set(added)]
+
+
+@pytest.mark.parametrize("line", ["misspelled.md", "ignored.md", "../outside.md", "."])
+def test_listed_path_that_adds_nothing_stops_the_submission(ray: FakeRay, line: str) -> None:
+    write({"ignored.md": "x", "../outside.md": "x", ".gitignore": "ignored.md", ".quorum-upload": line})
+    done = quorum("submit", "my.yaml")
+    assert done.exit_code == 2 and f"lists {line}, but" in done.output and not ray.sent
+
+
+def test_glob_brings_the_answers_of_prepared_sets_also_on_resume(ray: FakeRay) -> None:
+    write_set(Path("sets/sums.parquet"), ["1 + 1"], ["2"])
+    submit("my.yaml")
+    ray.end("quorum-a-1", "FAILED")
+    assert quorum("resume", "a", "evaluation.data.0.path=sets/s*s.parquet").exit_code == 0
+    assert ray.packed[1] == BASICS | {str(file) for file in Path("sets").iterdir()}
+
+
+@pytest.mark.slow
+def test_upload_of_the_source_tree_has_the_data_that_the_package_reads() -> None:
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
+    folders = {ROOT / package.replace(".", "/"): patterns for package, patterns in declared.items()}
+    files = {file for folder in folders for pattern in folders[folder] for file in folder.glob(pattern)}
+    unread = {ROOT / "quorum/py.typed", *ROOT.glob("quorum/configs/cluster/*")}
+    needed = {file.relative_to(ROOT) for file in files - unread if file.is_file()}
+    assert needed and needed <= select_upload(ROOT).files
 
 
 def test_links_do_not_reveal_hidden_files_or_credentials(ray: FakeRay) -> None:
@@ -85,8 +121,8 @@ def test_files_that_the_settings_name_arrive_without_their_neighbors_and_again_o
     write_set(Path(".data/sums.parquet"), ["1 + 1"], ["2"])
     output = submit(".config/run.yaml", "--data=.data/sums.parquet")
     data = {f".data/sums.{ending}" for ending in ("parquet", "references.parquet", "manifest.json")}
-    assert ray.packed == [BASICS | set(named) | data | {"model/config.json"}]
-    assert "because the settings name them: service-account.json" in output
+    assert ray.packed == [{"my.yaml"} | set(named) | data | {"model/config.json"}]
+    assert "because you have named them: service-account.json" in output
     ray.end("quorum-a-1", "FAILED")
     write({".test.jsonl": "{}"})
     assert quorum("resume", "a", "evaluation.data.0.path=.test.jsonl").exit_code == 0
@@ -95,7 +131,7 @@ def test_files_that_the_settings_name_arrive_without_their_neighbors_and_again_o
 
 @pytest.mark.parametrize("path", ["data", "data/*.json"])
 def test_credentials_among_the_data_files_stop_the_submission(ray: FakeRay, path: str) -> None:
-    write({"data/a.json": "{}", "data/credentials.json": "{}"})
+    write({"data/a.json": "{}", "data/credentials.json": json.dumps({"private_key": PRIVATE_KEY})})
     done = quorum("submit", "my.yaml", f"data.train.0.path={path}")
     assert done.exit_code == 2 and "needs data/credentials.json" in done.output and not ray.sent
 
@@ -103,7 +139,7 @@ def test_credentials_among_the_data_files_stop_the_submission(ray: FakeRay, path
 def test_benchmark_job_uploads_the_same_files(ray: FakeRay) -> None:
     write({".prompts.jsonl": "{}", ".envrc": "x", "secrets.yaml": "x"})
     bench(ray, "my.yaml", "data.train.0.path=.prompts.jsonl")
-    assert ray.packed == [BASICS | {".prompts.jsonl"}]
+    assert ray.packed == [{"my.yaml", ".prompts.jsonl"}]
 
 
 @pytest.mark.parametrize(
