@@ -319,7 +319,8 @@ class DeadlineSection(Section):
 
     start_seconds: PositiveFloat = 600
     """Timeout for an actor to be scheduled and for its inference engine or learner rank to start. It counts
-    from the last progress, such as reading weights or checking one of the learner's kernels."""
+    from the last progress, such as reading weights or checking one of the learner's kernels. It also limits the check
+    of a cluster's nodes."""
     rollout_seconds: PositiveFloat = 300
     """Timeout for a busy sampler to produce a new token. After it, the sampler counts as hung and is replaced."""
     probe_seconds: PositiveFloat = 15

@@ -136,6 +136,8 @@ def start_process_group(store: dist.Store, rank: int, world_size: int, device: s
     backend = DEVICES[device].backend
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout)
     deepspeed.init_distributed(dist_backend=backend, timeout=timeout, verbose=False)
+    # ZeRO communicates over this clone of the default group. DeepSpeed would create it with PyTorch's default timeout.
+    deepspeed.utils.groups._WORLD_GROUP = dist.new_group(timeout=timeout)
 
 
 def _check_zero_options(options: dict[str, Any], section: LearnerSection) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
-from quorum.errors import DataError, ResourceError, first_line, translate
+from quorum.errors import DataError, ResourceError, one_line, translate
 from quorum.host.scratch import is_writable
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
@@ -43,6 +43,7 @@ MAX_SMALL_FILE_BYTES = 256 << 20
 _WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".onnx", ".tflite")
 _FOLDERS = ("", "additional_chat_templates")
 """The folders of a model's repository from which the loaders read."""
+_DENIED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 GB = 1e9
 Model = tuple[str, str | None]
 """A model's name on the Hub and its revision."""
@@ -198,6 +199,7 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
             f"The weights of {name} are missing from {blobs.parent.resolve()}, which is read-only. Run `hf download "
             f"{name}` where that cache is writable, or set HF_HOME to a writable folder."
         )
+    _remove_partial_files(blobs)
     try:
         if is_cached:
             ping_hub(name)  # Unlike the client, this does not wait for a failing Hub.
@@ -205,14 +207,35 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
         # The weights come last, so that a folder with all weights is complete.
         folder = _fetch_small_files(name, revision, sizes)
         yield from _fetch_weights(name, folder.name, _choose_weights(folder, sizes), blobs)
+        _remove_partial_files(blobs)
     except ResourceError:
         raise
     except Exception as error:  # The HTTP library's errors have no standard base class.
         if cached_folder(name, revision) is None:
             raise DataError(
-                f"{name} is not in the cache {constants.HF_HUB_CACHE}, and its download failed: {first_line(error)} "
-                f"Try again, run `hf download {name}` for that cache, or use the directory of a downloaded model."
+                f"{name} is not in the cache {constants.HF_HUB_CACHE}, and its download failed: {one_line(error)} "
+                f"{_advice(name, error)}"
             ) from error
+
+
+def _advice(name: str, error: Exception) -> str:
+    from huggingface_hub.errors import HfHubHTTPError
+
+    if isinstance(error, HfHubHTTPError) and error.response.status_code in _DENIED:
+        return (
+            "If the model is gated or private, request access on its page, and set HF_TOKEN to a token that has it. "
+            "On a cluster, set HF_TOKEN on every node before `ray start`."
+        )
+    return f"Try again, run `hf download {name}` for that cache, or use the directory of a downloaded model."
+
+
+def _remove_partial_files(blobs: Path) -> None:
+    """Delete the remains of killed downloads, which the Hub client never continues. A running download stays."""
+    for file in blobs.glob("*.incomplete"):
+        is_replaced = (blobs / file.name.partition(".")[0]).exists()
+        with suppress(OSError):  # The file may belong to another user, or may just have been renamed.
+            if is_replaced or time.time() - file.stat().st_mtime > STALLED_SECONDS:
+                file.unlink()
 
 
 def _list_files(name: str, revision: str | None, seconds: float) -> dict[str, int]:
@@ -259,7 +282,7 @@ def _fetch_weights(name: str, commit: str, weights: list[str], blobs: Path) -> I
     if free < size:
         raise ResourceError(
             f"The model {name} needs {size / GB:.1f} GB, but {constants.HF_HUB_CACHE} has only {free / GB:.1f} GB "
-            "free. Free some space, or set HF_HOME to a folder on a larger disk."
+            "free. Free some space, as with `hf cache prune`, or set HF_HOME to a folder on a larger disk."
         )
     before = reported = _size_of(blobs)
     executor = ThreadPoolExecutor(1)

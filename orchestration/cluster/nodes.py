@@ -26,8 +26,8 @@ from .diagnostics import blocking_problems
 from .downloads import Downloads, Model, fetch_models, hub_models
 from .resources import NodeResources, ResourcePlan, bundle_of
 
-CHECK_SECONDS = 90.0
-"""Timeout for checking one node. It includes starting a worker process and unpacking the job's working directory."""
+DEAD_NODE_SECONDS = 90.0
+"""The longest wait for Ray to declare an unreachable node dead."""
 CONNECT_SECONDS = 2.0
 """Timeout for a connection that tests whether a node is still reachable."""
 
@@ -165,7 +165,7 @@ def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
     with suppress(TimeoutError):
         poll(
             partial(_are_reachable_or_dead, cluster.count_groups_by_node(kind)),
-            CHECK_SECONDS,
+            DEAD_NODE_SECONDS,
             "detecting dead nodes",
             every=1.0,
         )
@@ -197,9 +197,9 @@ def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResou
     On a node that could host only voting workers, check only the Quorum version.
 
     Raises:
-        ResourceError: a node has a problem or did not answer within `CHECK_SECONDS`. The message lists all such nodes.
+        ResourceError: a node has a problem or did not answer in time. The message lists all such nodes.
     """
-    answers = _ask(needs_by_node(config, plan, nodes))
+    answers = _ask(needs_by_node(config, plan, nodes), config.deadlines.start_seconds)
     names = {node.node_id: node.name for node in nodes}
     failed = {node_id: found for node_id, found in answers.items() if found}
     if not failed:
@@ -215,16 +215,20 @@ def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResou
     )
 
 
-def _ask(wanted: Mapping[str, NodeRequirements]) -> dict[str, list[str]]:
+def _ask(wanted: Mapping[str, NodeRequirements], seconds: float) -> dict[str, list[str]]:
     """Check each node against its requirements, and return the problems found, by node ID."""
     import ray
 
     checks = {node_id: _start_check(node_id, needs) for node_id, needs in wanted.items()}
-    late = ray.wait(list(checks.values()), num_returns=len(checks), timeout=CHECK_SECONDS)[1] if checks else []
+    late = ray.wait(list(checks.values()), num_returns=len(checks), timeout=seconds)[1] if checks else []
     for check in late:
         ray.cancel(check, force=True)
-    silent = [f"the node's requirements check did not finish within {CHECK_SECONDS:g} s"]
-    return {node_id: silent if check in late else _read_check(check) for node_id, check in checks.items()}
+    silent = [_late_check(seconds)]
+    return {node_id: silent if check in late else _read_check(check, seconds) for node_id, check in checks.items()}
+
+
+def _late_check(seconds: float) -> str:
+    return f"the node's requirements check did not finish within {seconds:g} s (raise deadlines.start_seconds)"
 
 
 def _start_check(node_id: str, needs: NodeRequirements) -> Any:
@@ -246,11 +250,11 @@ def _start_check(node_id: str, needs: NodeRequirements) -> Any:
     return task.remote(__version__, pickle.dumps(partial(find_node_problems, needs)))
 
 
-def _read_check(check: Any) -> list[str]:
+def _read_check(check: Any, seconds: float) -> list[str]:
     import ray
 
     try:
-        return list(ray.get(check, timeout=CHECK_SECONDS))
+        return list(ray.get(check, timeout=seconds))
     except ray.exceptions.RayError as exc:
         return [f"the check could not run ({reason(exc)[:200]})"]
 
@@ -309,12 +313,13 @@ class NodePreparer:
                 return True
             self._checks[node_id] = _start_check(node_id, needs), time.monotonic()
         check, began = self._checks[node_id]
+        seconds = self._config.deadlines.start_seconds
         if not ray.wait([check], timeout=0)[0]:
-            if time.monotonic() - began > CHECK_SECONDS:
-                raise TimeoutError(f"the node's requirements check did not finish within {CHECK_SECONDS:g} s")
+            if time.monotonic() - began > seconds:
+                raise TimeoutError(_late_check(seconds))
             return False
         del self._checks[node_id]
-        if problems := _read_check(check):
+        if problems := _read_check(check, seconds):
             raise ResourceError("; ".join(problems))
         self._cluster.checked_nodes.add(node_id)
         return True

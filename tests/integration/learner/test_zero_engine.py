@@ -10,6 +10,7 @@ torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
 from quorum.configs.schema import LearnerSection  # noqa: E402
+from quorum.configs.sections import changed  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from quorum.learner.zero import ZeroEngine, local_shard, to_universal  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
@@ -59,6 +60,10 @@ class ExpertsRank(Rank):
             norms.append(engine.step(1e-3))
         return norms
 
+    def collective_timeout(self):
+        group = make_engine(2)._engine.seq_data_parallel_group
+        return group._get_backend(torch.device("cpu")).options._timeout.total_seconds()
+
     def weight_dtypes(self, layout):
         return {local_shard(parameter).dtype for parameter in make_engine(*layout).trained().values()}
 
@@ -95,6 +100,12 @@ def test_parameter_gets_gradients_only_from_the_micro_batches_that_use_it(rank, 
 def test_all_weights_are_bfloat16_in_every_layout(rank, layout):
     """ZeRO-3 would store float32 weights in a separate partition, which the checkpoints of earlier releases lack."""
     assert rank.call(0, "weight_dtypes", layout) == {torch.bfloat16}
+
+
+def test_collectives_of_zero_have_the_learners_timeout(model):
+    config = changed(make_config(model, num_ranks=1), {"deadlines.learn_seconds": 18_000})
+    with Ranks(config, ExpertsRank) as ranks:
+        assert ranks.call(0, "collective_timeout") == 18_000
 
 
 def test_converting_a_checkpoint_compiles_nothing(rank, tmp_path):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster import nodes as node_check
 from quorum.orchestration.cluster.nodes import find_node_problems
@@ -60,10 +61,24 @@ def test_gpu_node_with_an_old_driver_is_reported(
     )  # Other problems, such as no compiler, come later.
 
 
+def test_silent_node_is_awaited_for_the_start_deadline(
+    config: RunConfig, plan: ResourcePlan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ray = pytest.importorskip("ray")
+    waits = []
+    monkeypatch.setattr(node_check, "_start_check", lambda node_id, needs: node_id)
+    monkeypatch.setattr(ray, "wait", lambda checks, num_returns, timeout: (waits.append(timeout), checks))
+    monkeypatch.setattr(ray, "cancel", lambda check, force: None)
+    patient = changed(config, {"deadlines.start_seconds": 1234})
+    with pytest.raises(ResourceError, match=r"within 1234 s \(raise deadlines.start_seconds\)"):
+        node_check.check_nodes(patient, plan, [node("large", 8)])
+    assert waits == [1234]
+
+
 def test_error_names_the_nodes_that_failed_the_check(
     config: RunConfig, plan: ResourcePlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_check, "_ask", lambda wanted: {"large": ["run.dir /x is missing"], "other": []})
+    monkeypatch.setattr(node_check, "_ask", lambda wanted, seconds: {"large": ["run.dir /x is missing"], "other": []})
     with pytest.raises(ResourceError, match="1 of 2 nodes do not have") as caught:
         node_check.check_nodes(config, plan, [node("large", 8), node("other", 8)])
     assert "node large (10.0.0.1): run.dir /x is missing" in str(caught.value)
