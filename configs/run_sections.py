@@ -37,7 +37,7 @@ class RunSection(Section):
     """
     copy_to: str = ""
     """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum
-    train --resume URL` resumes from that copy. Empty disables uploading.
+    train --resume URL` resumes from that copy. A copied run directory does not inherit it. Empty disables uploading.
     """
     baseline_dir: UserPath = ""
     """Folder in which runs share the base model's evaluation. A relative path starts at `run.dir`. A run reuses the

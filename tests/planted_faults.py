@@ -31,6 +31,13 @@ FAULTS = (
         f"{_INTEGRATION}/engines/test_pairwise.py",
     ),
     Fault(
+        "an earlier driver takes its store back",
+        "orchestration/records/remote_owner.py",
+        "    if owner not in info.lineage or has_later_attempt or",
+        "    if has_later_attempt or",
+        f"{_UNIT}/orchestration/records/test_store_protocol.py",
+    ),
+    Fault(
         "a finished group is lost",
         "orchestration/records/group_log.py",
         "            append(self._opened[file], batch.serialize())\n",

@@ -215,7 +215,8 @@ class Checkpoints:
         with storage_errors(self._folder):
             run = self._folder.parent
             retired = read_retired(run)
-            remote = [name for name in read_fetch_record(run).left_in_store if f"checkpoints/{name}" not in retired]
+            left = [f"step-{step:06d}" for step in read_fetch_record(run).steps_left_in_store]
+            remote = [name for name in left if f"checkpoints/{name}" not in retired]
             saved = sorted({*remote, *(path.name for path in _by_step(self._folder).values())})
             past = [name for name in saved if name <= latest]
             best = self._best.names() if self._section.keep_best else []

@@ -20,7 +20,7 @@ from quorum.errors import DataError
 from quorum.learner.checkpoint import MANIFEST
 
 from . import model_folder, remote_groups, route_files
-from .checkpoint import latest_name
+from .checkpoint import checkpoint_steps, latest_name
 from .checkpoint_files import STATE_FILE, has_all_files
 from .group_table import GroupFile, list_group_files
 from .owned_store import FOLDER as OWNERS
@@ -37,6 +37,7 @@ from .remote_layout import (
     group_file,
     needs_signature,
     read_table,
+    step_of,
 )
 from .remote_logs import FOLDER as PARTS
 from .remote_logs import RemoteLog, is_log
@@ -131,7 +132,7 @@ class RemoteCopy:
         retired = read_retired(self._run)  # This comes first, so that the round uploads whatever replaced them.
         ranking = _read(self._run / BEST)
         latest = latest_name(self._run)
-        saved = {path.parent.name for path in self._run.glob(f"checkpoints/step-*/{MANIFEST}")}
+        saved = {f"step-{step:06d}" for step in checkpoint_steps(self._run)}
         with self._linked(self._run / "checkpoints" / latest) if latest else nullcontext() as folder:
             self._remove_replaced_checkpoints(retired, kept=best_names(self._checkpoints.ranking))
             self._list_steps_elsewhere()
@@ -196,7 +197,7 @@ class RemoteCopy:
         """Select the group files that the run knows or has lost. The others are an earlier owner's late uploads."""
         known = remote_groups.group_file_names(self._run)
         present = {(file.role, file.step) for file in list_group_files(self._run) if file.is_closed}
-        num_saved = int(latest_name(self._run).removeprefix("step-") or 0)
+        num_saved = step_of(latest_name(self._run))
         files = filter(None, (group_file(f"groups/{name}") for name in names))
         return [
             file.path.name

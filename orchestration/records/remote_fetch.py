@@ -26,6 +26,7 @@ from .owned_store import FOLDER as OWNERS
 from .owned_store import owner_of, read_claims
 from .record_file import write_record
 from .remote_layout import (
+    BEST,
     LATEST,
     TABLE,
     StoredCheckpoints,
@@ -34,6 +35,7 @@ from .remote_layout import (
     files_of_run,
     group_file,
     read_table,
+    step_of,
 )
 from .remote_logs import FOLDER as PARTS
 from .remote_logs import join_parts, part_names
@@ -82,7 +84,7 @@ class _StoredRun:
 
     def needed_with(self, checkpoints: Collection[str], resumed: str, path: Path) -> list[str]:
         """Return the files, other than records, that `path` needs to have `checkpoints` and to resume `resumed`."""
-        first_step = int(resumed.removeprefix("step-") or 0)
+        first_step = step_of(resumed)
         has_model = _MODEL + model_folder.MARKER in self.names and not (path / _MODEL).exists()
 
         def is_needed(name: str) -> bool:
@@ -90,7 +92,7 @@ class _StoredRun:
                 return checkpoint in checkpoints
             if (file := group_file(name)) is not None:
                 return file.step >= first_step or (file.is_closed and file.role not in (Role.TRAIN, Role.TEACHER))
-            return has_model if name.startswith(_MODEL) else name.startswith(_NOT_RECORDS)
+            return has_model if name.startswith(_MODEL) else name == BEST or name.startswith("routes/")
 
         return self.lacking(path, list(filter(is_needed, self.names)))
 
@@ -279,8 +281,8 @@ def _download_run(stored: _StoredRun, path: Path, beside: Path) -> set[str]:
     for name, text in own.items():
         write_atomic(beside / name, text)
     record = FetchRecord(path, read_info(beside).incarnation) if "run.json" in records else read_fetch_record(path)
-    left = sorted(name for name in current - wanted if not (path / "checkpoints" / name).exists())
-    write_record(beside / fetch_record.FILE_NAME, replace(record, left_in_store=tuple(left)))
+    left = sorted(step_of(name) for name in current - wanted if not (path / "checkpoints" / name).exists())
+    write_record(beside / fetch_record.FILE_NAME, replace(record, steps_left_in_store=tuple(left)))
     return {*records, *names, *own, fetch_record.FILE_NAME}
 
 

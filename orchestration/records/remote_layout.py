@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection
 from pathlib import Path
 
@@ -22,6 +23,7 @@ TABLE = "copied.json"
 """
 LATEST = "checkpoints/latest"
 BEST = "checkpoints/best"
+_IN_CHECKPOINT = re.compile(r"checkpoints/(step-\d+)/")
 _FOLDERS = ("groups/", "routes/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/", f"{PARTS}/")
 
 
@@ -52,7 +54,13 @@ def group_file(name: str) -> GroupFile | None:
 
 def checkpoint_of(name: str) -> str | None:
     """Return the name of the checkpoint to which a file belongs, if any."""
-    return name.split("/")[1] if name.startswith("checkpoints/step-") and name.count("/") > 1 else None
+    match = _IN_CHECKPOINT.match(name)
+    return match[1] if match else None
+
+
+def step_of(checkpoint: str) -> int:
+    """Return the step of a checkpoint, given its name. An empty name stands for the base model."""
+    return int(checkpoint.removeprefix("step-") or 0)
 
 
 def best_names(ranking: bytes | None) -> set[str]:
