@@ -10,6 +10,7 @@ import errno
 import hashlib
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ BASE_HASH = "base_weights_hash"
 OLDER = "To resume from an older checkpoint, write its name into checkpoints/latest."
 ALMOST_FULL_BYTES = 1 << 22
 """A failed write is attributed to a full disk if fewer than this many bytes are free."""
+_RUST_OS_ERROR = re.compile(r"\(os error (\d+)\)")
 
 
 def temporary_path(final: Path) -> Path:
@@ -43,7 +45,8 @@ def weight_write_errors(path: Path) -> Iterator[None]:
     """Raise `StorageError` in place of any failure to write weights inside the `with` block.
 
     Torch's writers report a full disk as a generic RuntimeError. To tell whether the disk was full, this function
-    checks the free space while the partly written file still occupies it.
+    checks the free space while the partly written file still occupies it. safetensors and tokenizers give the error
+    number only in their messages.
     """
     with storage_errors(path):
         try:
@@ -52,6 +55,10 @@ def weight_write_errors(path: Path) -> Iterator[None]:
             if shutil.disk_usage(nearest_folder(path)).free >= ALMOST_FULL_BYTES:
                 raise
             raise OSError(errno.ENOSPC, str(error)) from error
+        except Exception as error:
+            if not (number := _RUST_OS_ERROR.search(str(error))):
+                raise
+            raise OSError(int(number[1]), str(error)) from error
 
 
 def clear_staging(path: Path) -> None:

@@ -13,7 +13,7 @@ import math
 import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -329,7 +329,8 @@ def write_model(
         StorageError: a file could not be written.
     """
     staged = temporary_path(path)
-    with weight_write_errors(path):
+    with ExitStack() as cleanup, weight_write_errors(path):
+        cleanup.callback(shutil.rmtree, staged, ignore_errors=True)  # A failed export must not keep the disk full.
         remove_directory(staged)
         staged.mkdir(parents=True)
         _drop_generation_defaults(model)

@@ -31,7 +31,7 @@ ROOT = Path(__file__).parents[4]
 
 def test_every_metric_has_a_stage_prefix_a_unit_and_a_description() -> None:
     for name, spec in METRICS.items():
-        assert re.fullmatch(r"(rollout|vote|guard|learn|sync|time|gpu|audit|eval)/[a-z_]+", name)
+        assert re.fullmatch(r"(rollout|vote|guard|learn|sync|time|copy|gpu|audit|eval)/[a-z_]+", name)
         assert len(spec.help) > 10 and spec.unit
     assert {f"time/{part}_seconds" for part in TIME_PARTS} < METRICS.keys()
 
@@ -95,7 +95,7 @@ def test_append_removes_a_long_partially_written_line(tmp_path: Path) -> None:
 
 
 def test_registry_matches_the_metric_names_used_in_the_source() -> None:
-    literal = re.compile(r'"((?:rollout|vote|guard|learn|sync|time|audit|eval)/[a-z_]+)"')
+    literal = re.compile(r'"((?:rollout|vote|guard|learn|sync|time|copy|audit|eval)/[a-z_]+)"')
     logged: set[str] = set()
     for package in ("rollout", "voting", "learner", "orchestration", "quorum"):
         for path in (ROOT / package).rglob("*.py"):
