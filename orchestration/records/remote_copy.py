@@ -134,6 +134,7 @@ class RemoteCopy:
         latest = latest_name(self._run)
         saved = {f"step-{step:06d}" for step in checkpoint_steps(self._run)}
         with self._linked(self._run / "checkpoints" / latest) if latest else nullcontext() as folder:
+            self._remove_unfinished_checkpoints(latest)
             self._remove_replaced_checkpoints(retired, kept=best_names(self._checkpoints.ranking))
             self._list_steps_elsewhere()
             self._copy_files()
@@ -300,15 +301,22 @@ class RemoteCopy:
     def _files_of(self, checkpoint: str) -> list[str]:
         return [name for name in self._remote if checkpoint_of(name) == checkpoint]
 
+    def _stored_checkpoints(self) -> list[str]:
+        return sorted(set(filter(None, map(checkpoint_of, self._remote))))
+
+    def _remove_unfinished_checkpoints(self, latest: str) -> None:
+        """Delete the remains of failed uploads. Those of `latest` stay, because its upload continues."""
+        for name in self._stored_checkpoints():
+            if name != latest and f"checkpoints/{name}/{MANIFEST}" not in self._remote:
+                self._remove_checkpoint(name)
+
     def _remove_replaced_checkpoints(self, retired: set[str], kept: Collection[str]) -> None:
-        """Delete the remains of failed uploads, and the retired checkpoints except `kept` and the one to resume."""
+        """Delete the retired checkpoints, except `kept` and the one from which the store resumes."""
         stored = self._checkpoints
-        needed = {*kept, *stored.up_to_latest()[:1]}
-        for name in sorted(set(filter(None, map(checkpoint_of, self._remote)))):
-            is_retired = f"checkpoints/{name}" in retired
-            is_unfinished = f"checkpoints/{name}/{MANIFEST}" not in self._remote
-            is_replaced = is_retired and not (name in needed and name in stored.manifests)
-            if (is_unfinished or is_replaced) and not (self._run / "checkpoints" / name).exists():
+        needed = {*kept, *stored.up_to_latest()[:1]} & stored.manifests.keys()
+        for name in self._stored_checkpoints():
+            is_replaced = f"checkpoints/{name}" in retired and name not in needed
+            if is_replaced and not (self._run / "checkpoints" / name).exists():
                 self._remove_checkpoint(name)
 
     def _remove_checkpoint(self, name: str) -> None:

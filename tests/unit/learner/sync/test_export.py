@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from safetensors import SafetensorError
 from transformers import AutoConfig, GenerationConfig, LlamaConfig, LlamaForCausalLM
 
 from quorum.configs.schema import ModelSection
+from quorum.errors import StorageError
 from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.sync.export import with_older_rope, with_older_tokenizer, write_model
 from tests.support.integration.learner_processes import make_config
@@ -22,6 +24,16 @@ def tiny() -> LlamaForCausalLM:
     return LlamaForCausalLM(
         LlamaConfig(vocab_size=8, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1)
     )
+
+
+def test_full_disk_in_safetensors_is_a_storage_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: Any, **__: Any) -> None:
+        raise SafetensorError("Error while serializing: I/O error: No space left on device (os error 28)")
+
+    monkeypatch.setattr(LlamaForCausalLM, "save_pretrained", fail)
+    with pytest.raises(StorageError, match="disk full"):
+        write_model(tiny(), None, ModelSection(path="base"), "float32", tmp_path / "out")
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("is_valid", [False, True])
