@@ -102,14 +102,22 @@ def named_paths(config: RunConfig, source: str, working_dir: Path) -> list[str]:
 
 def paths_among(settings: Mapping[str, Any], working_dir: Path) -> list[str]:
     """Return the paths and globs in `working_dir` among the nested `settings`, with a prepared set's other files."""
-    paths = [Path(value) for _, value in flattened(settings) if isinstance(value, str) and value]
-    globs = [value for name, value in flattened(settings) if isinstance(value, str) and is_path_setting(name)]
+    texts = [(name, value) for name, value in flattened(settings) if isinstance(value, str) and value]
+    paths = [Path(text) for name, text in texts if _may_name_folder(name, text) or os.path.isfile(working_dir / text)]
+    globs = [value for name, value in texts if is_path_setting(name)]
     globs = [value for value in globs if glob.has_magic(value) and not os.path.isabs(value)]
     matched = [file for value in globs for file in matching_files(working_dir, value)]
     paths += [beside for path in paths if path.suffix == ".parquet" for beside in prepared_paths(path)]
     paths += [beside for file in matched if file.suffix == ".parquet" for beside in prepared_paths(file)[1:]]
     inside = [path for path in paths if not path.is_absolute() and path.parts and ".." not in path.parts]
     return sorted({*globs, *(str(path) for path in inside if os.path.exists(working_dir / path))})
+
+
+def _may_name_folder(setting: str, value: str) -> bool:
+    """Return whether a setting can name a folder. A word like `train` or `wandb` matches one only by chance."""
+    if is_path_setting(setting):
+        return not _is_keyword(setting, value)
+    return any(part.endswith("options") for part in setting.split("."))
 
 
 def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:

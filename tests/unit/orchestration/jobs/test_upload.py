@@ -52,6 +52,15 @@ def test_only_python_files_metadata_and_named_files_are_uploaded(ray: FakeRay) -
     assert credentials.endswith(f": {', '.join(sorted(CREDENTIALS))}")
 
 
+def test_only_a_path_setting_or_an_option_names_a_folder(ray: FakeRay) -> None:
+    namesakes = [f"{folder}/database.ini" for folder in ("train", "base", "wandb", "mlflow")]
+    write(dict.fromkeys([*namesakes, "tokenizer/vocab.txt"], "password = hunter2"))
+    submit("my.yaml", "report.sinks=[wandb]", "rollout.engine.options.tokenizer=tokenizer")
+    ray.end("quorum-a-1", "FAILED")
+    assert quorum("resume", "a", "report.sinks=[mlflow]").exit_code == 0
+    assert ray.packed == 2 * [BASICS | {"tokenizer/vocab.txt"}]
+
+
 def test_list_file_adds_files_folders_and_globs_which_are_still_checked(ray: FakeRay) -> None:
     vocabulary = json.dumps({"://": 1, "a": 2, "@": 3}, separators=(",", ":"))
     added = {"rubric.md": "x", "assets/deep/vocab.json": vocabulary, "tables/a.csv": "x"}
