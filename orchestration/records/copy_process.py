@@ -29,8 +29,9 @@ from quorum.utils.storage import cleaning_up, storage_errors
 from quorum.utils.terminal import shell_quote
 
 from .copy_lag import PENDING_FILE, record_copied_until
+from .owned_store import owner_of, read_claims
 from .remote_copy import RemoteCopy
-from .remote_owner import NotTheOwner
+from .remote_owner import NotTheOwner, check_may_own, read_stored_info
 from .run_dir import read_info
 from .store import Store
 
@@ -322,8 +323,10 @@ def main(arguments: list[str]) -> int:
 
 
 def _copy_once(run: Path, store: Store) -> None:
-    read_info(run)  # Raises DataError if there is no run to upload.
+    info = read_info(run)
     store.check_atomic_writes()
+    if (held := read_stored_info(store)) is not None:  # An outdated snapshot has the owner's driver ID too.
+        check_may_own(store, held, owner_of(read_claims(store)), run, info)
     mirror = RemoteCopy(run, store)
     while not mirror.copy(is_last=True):
         continue

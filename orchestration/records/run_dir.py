@@ -214,7 +214,7 @@ class RunDir:
         if is_copy or _other_home(path, old, places):  # Recording the new place will hide the original.
             with storage_errors(path / TRACKERS_FILE):
                 (path / TRACKERS_FILE).unlink(missing_ok=True)
-            run._write_info(copy_id=uuid.uuid4().hex[:12])
+            run._write_info(copy_id=uuid.uuid4().hex[:12], drivers=(driver,) if is_copy else old.drivers)
         run.info = replace(run.info, state="running", message="", overrides=(*old.overrides, *overrides), **ours)
         run._record_inputs(config, places.with_current(path, config))
         write_atomic(path / "config.yaml", dump_config(config))

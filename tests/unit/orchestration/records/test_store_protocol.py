@@ -12,8 +12,8 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.configs.trust import EVERYTHING, TRUSTED
-from quorum.errors import ConfigError, ResourceError
-from quorum.orchestration.records import remote_groups, remote_logs
+from quorum.errors import ConfigError, ResourceError, StorageError
+from quorum.orchestration.records import copy_process, remote_groups, remote_logs
 from quorum.orchestration.records.checkpoint import (
     Checkpoints,
     checkpoint_steps,
@@ -347,6 +347,30 @@ def test_outdated_snapshot_does_not_rewind_the_store(tmp_path):
     shutil.rmtree(run.train(4).upload().stop().path)
     with pytest.raises(NotTheOwner):
         Driver.resume(snapshot)
+
+
+def test_manual_upload_of_an_outdated_snapshot_does_not_rewind_the_store(tmp_path):
+    run = Driver.start(tmp_path).train(2).upload()
+    snapshot = shutil.copytree(run.path, tmp_path / "snapshot")
+    run.train(4).upload().train(2).stop()
+    before = contents(tmp_path / "store")
+    assert copy_process.main([str(snapshot), run.url]) == copy_process.NOT_THE_OWNER
+    assert contents(tmp_path / "store") == before
+    assert copy_process.main([str(run.path), run.url]) == 0 and resumed_step(fetched(tmp_path)) == 8
+
+
+def test_copy_whose_first_resume_failed_does_not_take_the_store(tmp_path, monkeypatch):
+    original = Driver.start(tmp_path).train(4).upload().stop()
+    trial = shutil.copytree(original.path, tmp_path / "trial")
+
+    def fill_disk(*_):
+        raise StorageError("No space left on device")
+
+    with monkeypatch.context() as patch, suppress(StorageError):
+        patch.setattr("quorum.orchestration.records.run_dir.record_code", fill_disk)
+        Driver.resume(trial)
+    with pytest.raises(NotTheOwner):
+        Driver.resume(trial)
 
 
 @pytest.mark.parametrize("late", ["metrics.jsonl", *others("run.json", "checkpoints/latest", "copied.json")])
