@@ -214,10 +214,7 @@ class Checkpoints:
         latest = _pointer(self._folder)
         with storage_errors(self._folder):
             run = self._folder.parent
-            retired = read_retired(run)
-            left = [f"step-{step:06d}" for step in read_fetch_record(run).steps_left_in_store]
-            remote = [name for name in left if f"checkpoints/{name}" not in retired]
-            saved = sorted({*remote, *(path.name for path in _by_step(self._folder).values())})
+            saved = sorted({*_left_in_store(run), *(path.name for path in _by_step(self._folder).values())})
             past = [name for name in saved if name <= latest]
             best = self._best.names() if self._section.keep_best else []
             kept = {*past[-self._section.keep :], *(set(past) & {*best, *self._protected})}
@@ -286,9 +283,11 @@ def checkpoint_of_step(run_path: Path, step: int) -> tuple[Path, LoopState]:
     kept = _by_step(run_path / "checkpoints")
     if step not in kept:
         held = ", ".join(map(str, kept)) or "none"
+        advice = "Raise checkpoint.keep to retain more checkpoints in future runs."
+        if (name := f"step-{step:06d}") in _left_in_store(run_path):
+            advice = f"A resume left it in the remote copy. Copy checkpoints/{name} from there into the run."
         raise DataError(
-            f"Run {run_path} has no checkpoint after {counted(step, 'step')}. Available steps: {held}. Raise "
-            "checkpoint.keep to retain more checkpoints in future runs."
+            f"Run {run_path} has no checkpoint after {counted(step, 'step')}. Available steps: {held}. {advice}"
         )
     return read_checkpoint(run_path, kept[step].name)
 
@@ -317,6 +316,13 @@ def checkpoint_steps(run_path: Path) -> list[int]:
     """
     latest = latest_name(run_path)
     return [step for step, path in _by_step(run_path / "checkpoints").items() if path.name <= latest]
+
+
+def _left_in_store(run_path: Path) -> list[str]:
+    """Return the checkpoints that a resume did not download, and that the run has not pruned since."""
+    retired = read_retired(run_path)
+    names = (f"step-{step:06d}" for step in read_fetch_record(run_path).steps_left_in_store)
+    return [name for name in names if f"checkpoints/{name}" not in retired]
 
 
 def _by_step(folder: Path) -> dict[int, Path]:

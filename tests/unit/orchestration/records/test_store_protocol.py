@@ -12,10 +12,11 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.configs.trust import EVERYTHING, TRUSTED
-from quorum.errors import ConfigError, ResourceError, StorageError
+from quorum.errors import ConfigError, DataError, ResourceError, StorageError
 from quorum.orchestration.records import copy_process, remote_groups, remote_logs
 from quorum.orchestration.records.checkpoint import (
     Checkpoints,
+    checkpoint_of_step,
     checkpoint_steps,
     latest_checkpoint,
     roll_back_checkpoints,
@@ -461,8 +462,12 @@ def test_resume_fetches_the_latest_and_the_best_checkpoint_and_later_prunes_the_
     first = run_with_best(tmp_path)
     run = Driver.resume(first.url, f"run.dir={tmp_path / 'second'}")
     assert checkpoint_steps(run.path) == [2, 10]
+    with pytest.raises(DataError, match="Copy checkpoints/step-000008 from there"):
+        checkpoint_of_step(run.path, 8)
     run.train(2).upload()
     assert checkpoint_steps(tmp_path / "store") == [2, 8, 10, 12]
+    with pytest.raises(DataError, match=r"Raise checkpoint\.keep"):
+        checkpoint_of_step(run.path, 6)
 
 
 def test_run_that_can_roll_back_fetches_every_checkpoint(tmp_path):
