@@ -27,8 +27,9 @@ from quorum.utils.terminal import counted
 
 from .checkpoint_files import STATE_FILE, has_all_files, is_being_read
 from .evaluation_identity import current_evaluation_hash
+from .fetch_record import read_fetch_record
 from .jsonl import as_fields
-from .retired import reinstate, retire
+from .retired import read_retired, reinstate, retire
 from .rollbacks import Rollbacks
 from .route_files import RouteFiles
 
@@ -212,13 +213,14 @@ class Checkpoints:
         """
         latest = _pointer(self._folder)
         with storage_errors(self._folder):
-            saved = [path.name for path in _by_step(self._folder).values()]
+            run = self._folder.parent
+            saved = sorted({*_left_in_store(run), *(path.name for path in _by_step(self._folder).values())})
             past = [name for name in saved if name <= latest]
             best = self._best.names() if self._section.keep_best else []
             kept = {*past[-self._section.keep :], *(set(past) & {*best, *self._protected})}
             replaced = [self._folder / name for name in saved if name not in kept]
             unread = [path for path in replaced if not is_being_read(path)]
-            retire(self._folder.parent, unread)
+            retire(run, unread)
             for path in unread:
                 with cleaning_up(path):
                     remove_directory(path)
@@ -281,9 +283,11 @@ def checkpoint_of_step(run_path: Path, step: int) -> tuple[Path, LoopState]:
     kept = _by_step(run_path / "checkpoints")
     if step not in kept:
         held = ", ".join(map(str, kept)) or "none"
+        advice = "Raise checkpoint.keep to retain more checkpoints in future runs."
+        if (name := f"step-{step:06d}") in _left_in_store(run_path):
+            advice = f"A resume left it in the remote copy. Copy checkpoints/{name} from there into the run."
         raise DataError(
-            f"Run {run_path} has no checkpoint after {counted(step, 'step')}. Available steps: {held}. Raise "
-            "checkpoint.keep to retain more checkpoints in future runs."
+            f"Run {run_path} has no checkpoint after {counted(step, 'step')}. Available steps: {held}. {advice}"
         )
     return read_checkpoint(run_path, kept[step].name)
 
@@ -312,6 +316,13 @@ def checkpoint_steps(run_path: Path) -> list[int]:
     """
     latest = latest_name(run_path)
     return [step for step, path in _by_step(run_path / "checkpoints").items() if path.name <= latest]
+
+
+def _left_in_store(run_path: Path) -> list[str]:
+    """Return the checkpoints that a resume did not download, and that the run has not pruned since."""
+    retired = read_retired(run_path)
+    names = (f"step-{step:06d}" for step in read_fetch_record(run_path).steps_left_in_store)
+    return [name for name in names if f"checkpoints/{name}" not in retired]
 
 
 def _by_step(folder: Path) -> dict[int, Path]:
