@@ -59,6 +59,8 @@ class HeldOutPrompts:
     """The column from which `prompt_ids` are built, or None for the row's position."""
     prompt_ids: tuple[str, ...] = field(default=(), compare=False)
     """Without any, the source's seed chooses the held-out prompts."""
+    excluded_ids: tuple[str, ...] = field(default=(), compare=False)
+    """The prompts that are not trained on, because the run evaluates their questions from another data set."""
 
 
 class DataSource(Section):
@@ -71,7 +73,10 @@ class DataSource(Section):
     share: Annotated[float, Field(gt=0, le=1)] | None = None
     """Fraction of the training prompts to take from this source. None mixes sources in proportion to their sizes."""
     split: str = "train"
-    """Split to read from a `datasets` directory or a Hub data set."""
+    """Split to read from a `datasets` directory, a Hub data set or a JSON file with one list per split. If unset, a
+    run's evaluation prefers `validation`, and `quorum eval` prefers `test`. Either falls back to the other, and then to
+    the only split.
+    """
     part: Literal["all", "train", "held_out"] = "all"
     """The rows to use. `held_out` is a random 10% of the distinct prompts, but at most 200, and `train` is the rest.
     `held_out` has one copy of each of its prompts, and `train` has none of them. If unset, Quorum may set it.
@@ -109,6 +114,18 @@ class DataSource(Section):
     _hidden_columns: tuple[str, ...] = PrivateAttr(default=())
     _id_path: str | None = PrivateAttr(default=None)
     _held_out: HeldOutPrompts = PrivateAttr(default=HeldOutPrompts())
+    _prefill: str = PrivateAttr(default="")
+
+    @property
+    def prefill(self) -> str:
+        """The start of the answer for each row that has none. An evaluation takes it from the training prompts."""
+        return self._prefill
+
+    def with_prefill(self, prefill: str) -> DataSource:
+        """Return a copy of this source with the given value of `prefill`."""
+        copy = self.model_copy()
+        copy._prefill = prefill
+        return copy
 
     @property
     def held_out(self) -> HeldOutPrompts:

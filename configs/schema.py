@@ -108,14 +108,16 @@ class EvaluationSection(Section):
 
     data: tuple[DataSource, ...] = ()
     """Held-out data sets. Accuracy is reported for those that have ground-truth answers. If unset, a run with about
-    100 prompts or more holds out a tenth of them, and at most 200 per data set. `[]` disables evaluation.
+    100 prompts or more holds out a tenth of them, and at most 200 per data set. A smaller run watches its training
+    prompts. `[]` disables evaluation.
     """
     every_steps: StepInterval = 0
     """Evaluate every N steps, as well as before the first step and after the last. N can have a fraction: 2.5 evaluates
-    after steps 3, 5, 8, 10 and so on. If the setting is unset, Quorum chooses `doubling_from`.
+    after steps 3, 5, 8, 10 and so on. If the setting is unset, Quorum chooses `doubling_from`. A run of 50 steps or
+    more then also gets up to ten even intervals, as far as its evaluations stay under a tenth of its tokens.
     """
     doubling_from: StepInterval = 0
-    """If `every_steps` is 0, evaluate after N steps, then after 2N, 4N and so on. 0 disables these evaluations."""
+    """Also evaluate after N steps, then after 2N, 4N and so on. 0 disables these evaluations."""
     max_prompts: NonNegativeInt = 0
     """During training, evaluate a fixed random sample of at most this many prompts of each data set. 0 uses all. If
     unset, Quorum limits a large set so that evaluations take at most a quarter of the run.
@@ -158,9 +160,12 @@ class EvaluationSection(Section):
 
     def num_scheduled(self, num_steps: int) -> int:
         """Return how many of the first `num_steps` steps are followed by a scheduled evaluation."""
-        if self.every_steps:
-            return int(round(num_steps / self.every_steps, 9))
-        return len(doubling_steps(self.doubling_from, num_steps))
+        doubling = set(doubling_steps(self.doubling_from, num_steps))
+        between = [step for step in doubling if self._num_even(step) == self._num_even(step - 1)]
+        return self._num_even(num_steps) + len(between)
+
+    def _num_even(self, num_steps: int) -> int:
+        return int(round(num_steps / self.every_steps, 9)) if self.every_steps else 0
 
 
 def doubling_steps(first: float, last_step: int) -> list[int]:

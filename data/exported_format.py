@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.schema import DataSection, RunConfig
+from quorum.configs.schema import DataSection, DataSource, RunConfig
+from quorum.configs.sections import changed
 from quorum.utils.tokenizer import PLAIN_MARKER
 
 from .ground_truth.answer_forms import MARKS, compatible_suffix
@@ -126,6 +128,25 @@ def _write_generation_config(directory: Path, config: RunConfig, tokenizer: Any)
     ends += Renderer(tokenizer, config.data, config.rollout.stop).end_token_ids
     values |= {"do_sample": True, "eos_token_id": list(dict.fromkeys(ends)) or None, **sampling_options(config.rollout)}
     file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+
+
+def with_training_format(
+    sources: Sequence[DataSource], section: DataSection, shared: SharedFormat | None
+) -> tuple[DataSource, ...]:
+    """Give evaluation sources the system turn, suffix and prefill that the export adds, unless they have their own.
+
+    `shared` is the format that all training prompts have.
+    """
+    shared = shared or SharedFormat()
+    suffixes = {source.prompt_suffix for source in section.train}
+    added = {"system_prompt": shared.system or None, "prompt_suffix": suffixes.pop() if len(suffixes) == 1 else None}
+    if all(source.system_prompt == "" for source in section.train):
+        added["system_prompt"] = shared.system
+    formatted = []
+    for source in sources:
+        missing = {name: text for name, text in added.items() if getattr(source, name) is None}
+        formatted.append(changed(source, missing).with_prefill(shared.prefill or source.prefill))
+    return tuple(formatted)
 
 
 def _shared_instructions(section: DataSection) -> Instructions:

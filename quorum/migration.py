@@ -6,6 +6,7 @@ opens. Only a resume writes the results.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import pyarrow as pa
 
-RULES = 10
+RULES = 11
 """The version of the rules by which prompts are rendered, answers are read and evaluations are graded.
 
 Raise it with every change that alters one of these results. It selects no code. A run stores it as `readers` in
@@ -191,6 +192,8 @@ def migrated_config(settings: Record, info: Record) -> dict[str, Any]:
     match info.get("readers"), config:
         case 5, {"run": {"plugins": [_, *_]}, "voting": dict() as voting}:
             voting["keep_stop_string"] = True  # Only this release passed stop strings to plug-in extractors.
+    if info.get("readers", 1) <= 10 and config["evaluation"].get("every_steps"):
+        config["evaluation"]["doubling_from"] = 0  # Up to 0.9, even intervals replaced the doubling ones.
     return config
 
 
@@ -305,6 +308,22 @@ def migrated_groups(rows: Any, fields: Iterable[pa.Field]) -> Any:
     return rows
 
 
+def is_earlier_question_hash(question_hash: str) -> bool:
+    """Return whether a hash in a label table is from 0.9, which counted the system turn, the case and the spacing."""
+    return len(question_hash) == 16
+
+
+def earlier_question_hash(turns: Iterable[tuple[str, str]]) -> str:
+    """Return the hash under which a label table of 0.9 lists a prompt without tools. A turn is (role, text)."""
+    stripped = [(role, text.strip()) for role, text in turns]
+    return hashlib.blake2b(ascii((stripped, ())).encode(), digest_size=8).hexdigest()
+
+
+def earlier_sample_rank(prompt_text: str) -> str:
+    """Return the key by which releases up to 0.9 sorted the held-out prompts for `evaluation.max_prompts`."""
+    return hashlib.blake2b(ascii(prompt_text.casefold().split()).encode(), digest_size=8).hexdigest()
+
+
 _NEWER_COLUMNS = (
     *("similarities", "ineligible", "jury_ineligible"),
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
@@ -388,7 +407,7 @@ _FIXED_SUFFIXES = re.compile(r'\{%- set added = (".*") if asked\.form else (".*"
 def migrated_experiment_run(note: Record) -> dict[str, Any]:
     """Return the metadata of one run in a published experiment, with all fields and today's settings."""
     added: dict[str, Any] = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
-    added |= {"last_greedy_scores": {}, "counts_ties_as_wrong": True}
+    added |= {"last_greedy_scores": {}, "counts_ties_as_wrong": True, "questions": {}, "extractors": None}
     return {**added, **note, "settings": migrated_settings(note["settings"])}
 
 

@@ -8,7 +8,6 @@ No interval has zero width, even if all observations are equal. A score is betwe
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -59,12 +58,6 @@ def format_difference(difference: Interval) -> str:
     """
     value, low, high = (f"{100 * one:+.1f}" for one in difference)
     return f"{value} points (95% interval: {low} to {high})"
-
-
-def question_key(prompt_text: str | None, prompt_id: str) -> str:
-    """Return a key that the copies of a prompt share, whatever their case and spacing. Without a text, it is the ID."""
-    words = (prompt_text or "").casefold().split()
-    return hashlib.blake2b(ascii(words).encode(), digest_size=8).hexdigest() if words else prompt_id
 
 
 def source_mean(scores: Sequence[float], sources: Sequence[str], questions: Sequence[str] = ()) -> float:

@@ -270,6 +270,7 @@ def group_of(
         data_source=request.prompt.data_source,
         prompt_token_ids=request.prompt.token_ids,
         prompt_text=request.prompt.text,
+        question_hash=request.prompt.question_hash or None,
         completions=tuple(sorted(completions, key=lambda completion: completion.index)),
         attempts=request.attempt + 1,
         prompt_routes=next((routes for routes in prompt_routes if routes is not None), None),

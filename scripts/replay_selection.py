@@ -8,6 +8,7 @@ replay lacks `eval/diversity`.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -20,7 +21,7 @@ from quorum.configs.schema import GuardSection, Plugin, doubling_steps
 from quorum.orchestration.guard.guard import HEALTH
 from quorum.orchestration.guard.replay import ACCURACY, accuracy_loss_step, replay_series
 from quorum.orchestration.guard.selection import Candidates
-from quorum.orchestration.setup.choosers.evaluation_schedule import MAX_EVALUATIONS, first_evaluation
+from quorum.orchestration.setup.choosers.evaluation_schedule import MAX_EVALUATIONS, even_interval, first_evaluation
 from quorum.orchestration.setup.choosers.selection import DETECTORS
 
 RESULTS = Path(__file__).resolve().parents[1] / "docs/results"
@@ -50,10 +51,18 @@ def doubling(count: int) -> Schedule:
     return lambda num_steps: doubling_steps(first_evaluation(num_steps, count), num_steps)
 
 
+def default(num_steps: int) -> list[float]:
+    """Return the default schedule of a run whose evaluations are cheap."""
+    interval = even_interval(num_steps, first_evaluation(num_steps, MAX_EVALUATIONS), math.inf)
+    even_steps = even(round(num_steps / interval) + 1)(num_steps) if interval else []
+    return [*doubling(MAX_EVALUATIONS)(num_steps), *even_steps]
+
+
 SCHEDULES = {
+    "7 doubling, and 10 even from 50 steps (default)": default,
     "11 even": even(11),
     "7 even": even(7),
-    "7 doubling (default)": doubling(MAX_EVALUATIONS),
+    "7 doubling": doubling(MAX_EVALUATIONS),
     "5 even": even(5),
     "5 doubling": doubling(5),
 }

@@ -10,7 +10,7 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain
@@ -25,6 +25,7 @@ from ..sources.columns import (
     ANSWER_COLUMNS,
     MAX_LISTED_COLUMNS,
     MISSING,
+    Row,
     first_column,
     fold,
     lookup,
@@ -219,7 +220,7 @@ def _read_answers(
     source = _answer_source(given)
     configured = source.columns.answer
     names = (configured,) if configured else ANSWER_COLUMNS
-    rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
+    rows = _answer_rows(source, names)
     first = next(rows)
     kind = AnswerKind.SHORT if voting is None else answer_kind(voting, given.extractor)
     parse = partial(whole_answers, kind=kind, has_fixed_fields=source_format(source) != "jsonl")
@@ -255,6 +256,17 @@ def _read_answers(
     return found if voting is None else _spelled_out(found, kind, voting, source.path)
 
 
+def _answer_rows(source: DataSource, names: Sequence[str]) -> Iterator[Row]:
+    """Yield a source's rows with their ID and the answer columns `names`. Only the first answer of a row is checked."""
+
+    def first_answer_cell(row: Row) -> dict[str, Any]:
+        name = next((name for name in names if first_answer(row.values, [name]) is not None), None)
+        return {} if name is None else {name: lookup(row.values, name)}
+
+    id_column = [source.columns.id] if source.columns.id else []
+    return read_rows(source, top_level([*names, *id_column]), first_answer_cell)
+
+
 def named_answers(given: DataSource) -> dict[str, tuple[str, ...]]:
     """Return the accepted answers of the rows whose ground truth points to a choice or a class, by row ID."""
     names = (given.columns.answer,) if given.columns.answer else ANSWER_COLUMNS
@@ -267,7 +279,7 @@ def named_answers(given: DataSource) -> dict[str, tuple[str, ...]]:
     size = max(given.size, SAMPLE_ROWS) if given.size and given.part == "all" else None
     whole = changed(given, {"part": "all", "size": size})
     source = _answer_source(whole)
-    rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
+    rows = _answer_rows(source, names)
     cells = {
         row_key(row, source): (row.where, cell) for row in rows if (cell := first_answer(row.values, names)) is not None
     }

@@ -44,6 +44,7 @@ from ..sources.prompt_template import check_template
 from ..sources.questions import part_cells, read_whole_question
 from ..sources.reasoning_gym_source import FAMILY_TASK, NUM_WRONG, PREFIX, generate_rows, has_wrong_answer
 from ..sources.rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
+from ..sources.split_names import KINDS
 from .catalog import CATALOG, Generated, Origin, Recipe
 from .overlap import normalized
 from .write import Example, check_no_overwrite, content_keys, prepared_paths, rows_hash, write_prepared
@@ -54,8 +55,6 @@ ENTRIES_PER_CHUNK = 50
 MAX_LISTED_VALUES = 6
 PROGRESS_SECONDS = 30.0
 """Interval between progress messages."""
-SPLIT_WORDS = ("train", "training", "validation", "valid", "val", "dev", "test", "testing", "eval", "evaluation")
-"""Words that identify a split in a file or folder name, as in `data/test-00000-of-00001.parquet` on the Hub."""
 METADATA_FILES = ("dataset_infos.json", "dataset_info.json")
 """Files in Hub repositories that hold metadata instead of rows."""
 _REVISION = re.compile(r"@([0-9a-f]{40})/")
@@ -235,7 +234,7 @@ def _files_in(path: Path, splits: Sequence[str]) -> list[Path]:
         what = f"no file in this directory ends in {', '.join(chain(*SUFFIXES.values()))}"
         raise DataError(f"--from {path}: {what if path.exists() else 'no such file or directory'}")
     wanted = [split.lower() for split in splits]
-    words = sorted({*SPLIT_WORDS, *wanted}, key=len, reverse=True)
+    words = sorted({*KINDS, *wanted}, key=len, reverse=True)
     pattern = re.compile(rf"(?<![a-z])(?:{'|'.join(map(re.escape, words))})(?![a-z])")
     found: dict[str, list[Path]] = {}
     for file in files:

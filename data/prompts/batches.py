@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections import Counter
 from collections.abc import Sequence
@@ -101,6 +100,9 @@ class BatchRenderer:
         """Render and tokenize `rows`. Raises DataError if a row is invalid."""
         findings = Findings(last_row=rows[-1])
         settings = ("prompt", "paraphrase") if self.source.columns.paraphrase else ("prompt",)
+        excluded = frozenset(self.source.held_out.excluded_ids)
+        if excluded:
+            rows = [row for row in rows if excluded.isdisjoint(row_ids(row, self.source, self.identity))]
         rows = [row for row in rows if not self._is_oversized(row, findings)]
         views = [self._render(row, setting, findings) for row in rows for setting in settings]
         tokens = self.renderer.tokenize([view.text for view in views])
@@ -132,12 +134,13 @@ class BatchRenderer:
         findings.shown_columns.update(question.columns)
         findings.withheld_columns.update(question.withheld)
         asked = self._with_tools(question.asked, row, findings)
+        asked = asked._replace(begun=asked.begun or self.source.prefill)
         text = self.renderer.render(asked, row.where, self.extractor)
         included = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
         included |= set(map(fold, question.withheld))  # These columns get a separate note.
         is_bare = not question.columns and Remark.CARRIES_TEMPLATE not in text.remarks
         found = self.renderer.format_of(asked, row.where, is_bare=is_bare)
-        return _View(text, _hash_question(asked), included, found)
+        return _View(text, asked.question_hash, included, found)
 
     def _with_tools(self, asked: ParsedPrompt, row: Row, findings: Findings) -> ParsedPrompt:
         """Add the row's tool definitions, or else the run's, to a prompt."""
@@ -199,15 +202,6 @@ class BatchRenderer:
             }
             prompts.append(fields)
         return prompts
-
-
-def _hash_question(asked: ParsedPrompt) -> str:
-    """Hash a prompt's chat turns and tools, without any configured suffix or system prompt.
-
-    Plain text has the same hash as a chat of one user turn.
-    """
-    turns = [(turn.role, turn.content.strip()) for turn in asked.turns()]
-    return hashlib.blake2b(ascii((turns, asked.tools)).encode(), digest_size=8).hexdigest()
 
 
 def _check_text_only(row: Row) -> None:

@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice, takewhile
@@ -90,19 +90,11 @@ class PromptSet:
         """Iterate over (prompt ID, data source) for every prompt."""
         return zip(self.column("prompt_id"), self.column("data_source"), strict=True)
 
-    def texts_among(self, texts: Iterable[str]) -> set[str]:
-        """Return the given texts that are also prompts in this set."""
-        return set(texts).intersection(self.column("text"))
-
     def count_shared(self, other: PromptSet) -> int:
-        """Count the prompts of `other` that this set also has, even with another prompt suffix or system prompt."""
-        texts = list(other.column("text"))
-        same_texts = self.texts_among(texts)
-        if self.facts is None or other.facts is None:
-            return sum(text in same_texts for text in texts)
-        hashes = list(other.column("question_hash"))
-        same_hashes = set(hashes).intersection(self.column("question_hash"))
-        return sum(text in same_texts or one in same_hashes for text, one in zip(texts, hashes, strict=True))
+        """Count the prompts of `other` whose question this set also has."""
+        questions = list(other.column("question_hash"))
+        shared = set(questions).intersection(self.column("question_hash"))
+        return sum(question in shared for question in questions if question)
 
     @property
     def longest(self) -> int:

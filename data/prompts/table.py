@@ -35,13 +35,12 @@ _TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messag
 SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.list_(pa.int32()))])
 """Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text.
 
-`columns` is a JSON object, or null if `voting.columns` is empty. `question_hash` is not a `Prompt` field. It identifies
-the question as the data has it, without the configured prompt suffix and system prompt.
+`columns` is a JSON object, or null if `voting.columns` is empty.
 """
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
 """Name of the folder that caches tokenized prompts. It is created next to the run directory."""
-FORMAT = 6
+FORMAT = 7
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
 """Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
@@ -94,7 +93,7 @@ class PromptTable(Sequence[Prompt]):
         place = range(len(self))[index]
         if isinstance(place, range):
             return tuple(self[one] for one in place)
-        values = {name: self._table[name][place] for name in SCHEMA.names if name != "question_hash"}
+        values = {name: self._table[name][place] for name in SCHEMA.names}
         token_ids = values.pop("token_ids").values.to_numpy()
         turns = json.loads(values.pop("messages").as_py() or "[]")
         return Prompt(
@@ -162,7 +161,8 @@ def _source_key(source: DataSource) -> dict[str, Any]:
     if source.part != "all":  # A run's stored split mostly gives the same rows as the seed, and then shares its cache.
         split = split_of(source)
         fields["rows"] = [split.held_out, split.first_copies]
-    return fields | {"hidden_columns": source.hidden_columns}
+    unlisted = {"excluded": source.held_out.excluded_ids, "prefill": source.prefill}
+    return fields | unlisted | {"hidden_columns": source.hidden_columns}
 
 
 def cache_path(

@@ -7,7 +7,7 @@ import heapq
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -18,6 +18,7 @@ from quorum.errors import DataError, StorageError
 from quorum.host.caches import cache_folders
 from quorum.migration import RULES
 from quorum.types import prompt_id_of
+from quorum.utils.questions import normalized_question
 from quorum.utils.storage import write_atomic
 
 from .columns import Row, row_key
@@ -55,7 +56,7 @@ def find_split(source: DataSource, rows: Iterable[Row]) -> Split:
     is_by_line = True
     path = Path(source.path)
     for number, row in enumerate(rows, start=1):
-        hashes.append(_hash_question(source, row))
+        hashes.append(_rank_question(source, row))
         keys.append(row_key(row, keyed))
         is_by_line = is_by_line and row.where == f"{path} line {number}"
     chosen = _fixed_rows(source, keys) if source.held_out.prompt_ids else _seeded_rows(source, hashes)
@@ -98,7 +99,8 @@ def split_path(source: DataSource, content: Sequence[str]) -> Path:
     The file is in the user's cache, because the audit and most commands read data without a folder for runs.
     """
     settings = source.model_dump(mode="json", exclude=_IRRELEVANT_SETTINGS)
-    key = json.dumps([content, settings, source.hidden_columns, astuple(source.held_out), RULES], sort_keys=True)
+    fixed = source.held_out.name, source.held_out.id_column, source.held_out.prompt_ids
+    key = json.dumps([content, settings, source.hidden_columns, fixed, RULES], sort_keys=True)
     name = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
     return cache_folders()["XDG_CACHE_HOME"] / "quorum" / "splits" / f"{name}.json"
 
@@ -118,8 +120,9 @@ def write_split(path: Path, split: Split) -> None:
         write_atomic(path, TypeAdapter(Split).dump_json(split).decode())
 
 
-def _hash_question(source: DataSource, row: Row) -> bytes:
-    """Hash the user turns of a row's prompt, ignoring case and whitespace."""
-    turns = read_whole_question(row, source).asked.turns()
-    texts = [turn.content for turn in turns if turn.role == "user"] or [turn.content for turn in turns]
-    return hashlib.blake2b(ascii((source.seed, "".join("".join(texts).casefold().split()))).encode()).digest()[:8]
+def _rank_question(source: DataSource, row: Row) -> bytes:
+    """Return a key that identifies a row's question, and that sorts the questions in a seeded random order."""
+    asked = read_whole_question(row, source).asked
+    letters = normalized_question(asked.question_texts()).replace(" ", "")
+    rank = hashlib.blake2b(ascii((source.seed, letters)).encode()).digest()[:8]
+    return rank + asked.question_hash.encode()

@@ -15,6 +15,7 @@ from quorum.utils.text_files import MAX_DEPTH
 from .columns import PROMPT_COLUMNS, RARE_PROMPT_COLUMNS, fold
 from .conversation import is_conversation
 from .csv_files import BLANK
+from .split_names import TRAIN, split_kind
 
 _FIXES = {
     "escape": r"Write each backslash twice, as in \\sqrt.",
@@ -58,6 +59,20 @@ def json_rows(
                 f"{path} {place}: a row must be a JSON object, got {type(value).__name__}. Write each row as an "
                 "object with a `prompt` key."
             )
+
+
+def json_splits(lines: Iterator[str], path: Path, named: Iterable[str] = ()) -> list[str]:
+    """Return the keys of a file such as {"train": [...], "test": [...]}, or none for any other layout."""
+    head = list(islice(_values(lines, path), 2))
+    if len(head) != 1 or not isinstance(holder := head[0][1], dict) or _is_single_row(holder):
+        return []
+    names = (*PROMPT_COLUMNS, *map(fold, named), *RARE_PROMPT_COLUMNS)
+    keys = [key for key, one in holder.items() if _has_prompts(one, names)]
+    return keys if len(keys) > 1 or any(map(split_kind, keys)) else []
+
+
+def _is_single_row(holder: Mapping[str, Any]) -> bool:
+    return any(isinstance(one, str) and fold(key) in ("prompt", "problem", "question") for key, one in holder.items())
 
 
 def _values(lines: Iterator[str], path: Path) -> Iterator[tuple[str, Any]]:
@@ -128,13 +143,15 @@ def _rows_in_object(holder: dict[str, Any], path: Path, split: str, names: Seque
     - a mapping from column names to their values;
     - a single row.
     """
-    if any(isinstance(one, str) and fold(key) in ("prompt", "problem", "question") for key, one in holder.items()):
+    if _is_single_row(holder):
         return [holder]  # a single row; any lists are its fields, such as choices
     lists = {key: one for key, one in holder.items() if _has_prompts(one, names)}
     if len(lists) > 1 and split not in lists:
         raise DataError(
             f"{path}: the file holds several lists ({', '.join(lists)}); choose one with the `split` setting"
         )
+    if split != TRAIN and split not in lists and any(map(split_kind, lists)):
+        raise DataError(f"{path}: no split {split!r}; it has {', '.join(lists)}. Set split=NAME with one of these.")
     if lists:
         rows = lists[split] if split in lists else next(iter(lists.values()))
         return [row["row"] if isinstance(row.get("row"), dict) else row for row in rows]  # the Hub viewer's layout

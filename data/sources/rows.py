@@ -10,10 +10,11 @@ import glob
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache, partial
 from importlib import metadata
 from itertools import islice, takewhile
+from os.path import commonprefix
 from pathlib import Path
 from typing import Any
 
@@ -40,10 +41,11 @@ from .csv_files import BLANK, csv_rows
 from .file_formats import HEAD_BYTES, decompression_errors, table_format, text_of, unpacked
 from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path, with_key_column, write_split
 from .hub_datasets import load_hub_dataset
-from .json_files import json_rows, load_json
+from .json_files import json_rows, json_splits, load_json
 from .prompt_template import check_template, template_fields
 from .questions import part_cells, whole_question_columns
 from .reasoning_gym_source import PREFIX, generate_rows, has_wrong_answer
+from .split_names import TRAIN, files_by_split
 
 SUFFIXES = {
     "jsonl": (".jsonl", ".ndjson", ".json"),
@@ -62,12 +64,15 @@ ROW_BYTES = 128
 """Assumed size of a row, for estimating the size of Hub and generated data sets."""
 
 
-def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
+def read_rows(
+    source: DataSource, wanted: frozenset[str] | None, used: Callable[[Row], Mapping[str, Any]] | None = None
+) -> Iterator[Row]:
     """Yield at most `source.size` rows of a source, in file order.
 
     Args:
         source: Location and format of the data.
         wanted: Top-level columns to include in `Row.values`. None includes all.
+        used: Returns the cells of a row that the caller uses. Only those must be free of damaged LaTeX. None uses all.
 
     Raises:
         DataError: The source is missing, unreadable or empty, or a wanted value is ambiguous.
@@ -80,7 +85,7 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
             columns = row.columns
             _check_unique_names(row, wanted)
         if is_json:
-            _check_backslashes(row, is_undoubled)
+            _check_backslashes(row._replace(values=used(row)) if used else row, is_undoubled)
         yield row
 
 
@@ -250,10 +255,7 @@ def source_format(source: DataSource) -> str:
     if path.is_dir():
         if any((path / marker).exists() for marker in DATASETS_MARKERS):
             return "datasets"
-        raise DataError(
-            f"{source.path}: this directory was not saved by `datasets`. To read the files in it, use a glob such as "
-            f"{source.path.rstrip('/')}/*.parquet"
-        )
+        raise DataError(f"{source.path}: this directory was not saved by `datasets`. {_folder_advice(path)}")
     if (known := format_of_name(path) or (_format_of_content(path) if path.is_file() else None)) is not None:
         return known
     if path.exists() or glob.has_magic(source.path):
@@ -264,6 +266,43 @@ def source_format(source: DataSource) -> str:
     if is_hub_name(source.path):
         return "hub"
     raise DataError(_no_such_file(source.path))
+
+
+def _folder_advice(folder: Path) -> str:
+    paths = folder_splits(folder)
+    if path := paths.get(TRAIN) or paths.get(""):
+        return f"To read the files in it, use a path or glob such as {path}"
+    return "Give the path of a file, or a glob that matches the files to read."
+
+
+def folder_splits(folder: Path) -> dict[str, str]:
+    """Return a path or glob for each kind of split among a folder's files, with the keys of `files_by_split`."""
+    files = sorted(file for file in folder.rglob("*") if format_of_name(file) and file.is_file())
+    prompts = [file for file in files if not file.name.endswith((".manifest.json", ".references.parquet"))]
+    paths = {}
+    for kind, own in files_by_split(prompts, folder).items():
+        names = list(map(str, own))
+        pattern = names[0] if len(own) == 1 else f"{commonprefix(names)}*{own[0].suffix}"
+        if set(map(Path, glob.glob(pattern))) == set(own):
+            paths[kind] = pattern
+    return paths
+
+
+def pattern_splits(source: DataSource) -> dict[str, list[Path]]:
+    """Group the files that a source's glob matches by their kind of split."""
+    return files_by_split(_matching_files(source), _start_of_pattern(source))
+
+
+def split_names(source: DataSource) -> list[str]:
+    """Return the names of a data set's splits, or none if it is not divided. Raises DataError if it is unreadable."""
+    kind = source_format(source)
+    if kind in ("hub", "datasets"):
+        loaded = _load_hub(source.path, None) if kind == "hub" else _load_directory(source.path)
+        return list(map(str, loaded)) if isinstance(loaded, dict) else []
+    if kind != "jsonl" or table_format(path := _matching_files(source)[0]) is not None:
+        return []
+    with text_of(path) as text:
+        return json_splits(text, path, [source.columns.prompt])
 
 
 def format_of_name(path: Path) -> str | None:
@@ -330,8 +369,11 @@ def _name_inside(source: DataSource, path: Path) -> str:
     For the pattern `data/*/x.jsonl`, the file `data/a/x.jsonl` gives `a/x.jsonl`. The result stays the same when the
     data set is moved.
     """
-    fixed = Path(*takewhile(lambda part: not glob.has_magic(part), Path(source.path).parts))
-    return path.relative_to(fixed).as_posix()
+    return path.relative_to(_start_of_pattern(source)).as_posix()
+
+
+def _start_of_pattern(source: DataSource) -> Path:
+    return Path(*takewhile(lambda part: not glob.has_magic(part), Path(source.path).parts))
 
 
 def _file_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
@@ -413,32 +455,37 @@ def _dataset_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator
 
 def _load_saved(path: str, split: str) -> Any:
     """Load a split from a directory that `datasets` saved."""
+    loaded = _load_directory(path)
+    if isinstance(loaded, dict) and split not in loaded:
+        raise DataError(f"{path}: no split {split!r}; it has {', '.join(loaded)}. Set split=NAME with one of these.")
+    return loaded[split] if isinstance(loaded, dict) else loaded
+
+
+def _load_directory(path: str) -> Any:
     datasets = import_datasets(path)
     if not Path(path).is_dir():
         raise DataError(f"{path}: no such directory. Check the path of this data set.")
     try:
-        loaded = datasets.load_from_disk(path)
+        return datasets.load_from_disk(path)
     except (OSError, ValueError, KeyError, TypeError) as exc:
         raise DataError(
             f"{path}: the `datasets` library cannot load this directory ({one_line(exc)}). Give a directory that was "
             "written by `save_to_disk`."
         ) from exc
-    if isinstance(loaded, datasets.DatasetDict) and split not in loaded:
-        raise DataError(f"{path}: no split {split!r}; it has {', '.join(loaded)}. Set split=NAME with one of these.")
-    return loaded[split] if isinstance(loaded, datasets.DatasetDict) else loaded
 
 
 @lru_cache(maxsize=4)
-def _load_hub(path: str, split: str) -> Any:
-    """Load a split from the Hub. `path` is the data set's name, or `NAME:CONFIGURATION` to select a configuration."""
+def _load_hub(path: str, split: str | None) -> Any:
+    """Load a split from the Hub, or all splits for None. `path` is the data set's name, or `NAME:CONFIGURATION`."""
     check_name(path)
     datasets = import_datasets(path)
     name, _, configuration = path.partition(":")
     try:
         return load_hub_dataset(name, configuration or None, split=split)
     except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as exc:
+        what = "it" if split is None else f"split {split!r}"
         raise DataError(
-            f"{path}: not a local file, and loading split {split!r} from the Hugging Face Hub failed: {one_line(exc)}"
+            f"{path}: not a local file, and loading {what} from the Hugging Face Hub failed: {one_line(exc)}"
             + ("; write the path as NAME:CONFIGURATION" if "Config name" in str(exc) else "")
         ) from exc
 

@@ -32,7 +32,7 @@ def with_distinct_names(sources: Sequence[DataSource]) -> list[DataSource]:
 
 def _named(source: DataSource, name: str) -> DataSource:
     named = NamedSource(**dict(source), distinct_name=name).with_held_out(source.held_out)
-    return named.with_id_path(source.id_path).hiding(source.hidden_columns)
+    return named.with_id_path(source.id_path).hiding(source.hidden_columns).with_prefill(source.prefill)
 
 
 def _longer_names(sources: Sequence[DataSource]) -> Iterator[list[str]]:

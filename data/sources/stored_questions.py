@@ -1,13 +1,14 @@
-"""Recognizes a row's question in a stored prompt, whatever rules rendered that prompt."""
+"""Reads the questions of a data set, and recognizes them in stored prompts, whatever rules rendered those."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from quorum.configs.schema import DataSource
 
-from .columns import detect_prompt_column
+from .columns import Row, detect_prompt_column
+from .conversation import ParsedPrompt
 from .identity import resolved, row_ids, source_identities
 from .questions import read_own_question, read_whole_question, whole_question_columns
 from .rows import columns_of, read_rows
@@ -20,16 +21,30 @@ _SHORT_RUN = re.compile(r"(?<![^\x00-\x7f])[^\x00-\x7f]{1,3}(?![^\x00-\x7f])")
 
 def read_questions(sources: Sequence[DataSource], *, is_whole: bool = False) -> dict[str, str]:
     """Map each prompt ID to its row's question. Only `is_whole` adds the passage and choices, as today's rules do."""
-    found = {}
-    for given, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
-        source = detect_prompt_column(given, columns_of(given))
-        for row in read_rows(source, whole_question_columns(source)):
-            for prompt_id, setting in zip(row_ids(row, source, identity), ("prompt", "paraphrase"), strict=False):
-                if is_whole:
-                    found[prompt_id] = read_whole_question(row, source, setting).asked.turns()[-1].content.strip()
-                else:
-                    found[prompt_id] = read_own_question(row, source, setting)
-    return found
+    if is_whole:
+        return {prompt_id: asked.turns()[-1].content.strip() for prompt_id, asked in parsed_prompts(sources)}
+    pairs = zip(sources, source_identities(sources), strict=True)
+    return {prompt_id: read_own_question(*place) for pair in pairs for prompt_id, place in _prompt_rows(*pair)}
+
+
+def parsed_prompts(sources: Sequence[DataSource]) -> Iterator[tuple[str, ParsedPrompt]]:
+    """Yield each prompt's ID with its turns as the data has them. Nothing is rendered."""
+    for source, identity in zip(sources, source_identities(sources), strict=True):
+        yield from source_prompts(source, identity)
+
+
+def source_prompts(source: DataSource, identity: str) -> Iterator[tuple[str, ParsedPrompt]]:
+    """Yield the `parsed_prompts` of one source. `identity` is its name in prompt IDs."""
+    for prompt_id, place in _prompt_rows(source, identity):
+        yield prompt_id, read_whole_question(*place).asked
+
+
+def _prompt_rows(given: DataSource, identity: str) -> Iterator[tuple[str, tuple[Row, DataSource, str]]]:
+    """Yield each prompt's ID with its row, its source and the setting that names its column."""
+    source = detect_prompt_column(resolved(given), columns_of(given))
+    for row in read_rows(source, whole_question_columns(source)):
+        for prompt_id, setting in zip(row_ids(row, source, identity), ("prompt", "paraphrase"), strict=False):
+            yield prompt_id, (row, source, setting)
 
 
 def has_words_of(prompt: str, question: str) -> bool:

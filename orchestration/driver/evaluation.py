@@ -16,7 +16,6 @@ from typing import Any
 from quorum.configs.identity import SAMPLING
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.stats import question_key
 from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 from quorum.utils.terminal import counted
 
@@ -25,6 +24,7 @@ from ..guard.diversity import diversity_at
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
 from ..monitoring.tool_metrics import tool_metrics
 from ..records.evaluation_identity import record_evaluation_settings
+from ..records.export_evidence import holds_out_prompts
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.stretches import read_stretches, values_before, with_values
 from ..setup.evaluation_passes import (
@@ -207,7 +207,7 @@ class Evaluator:
         """Keep the first copy of each question, because the guard's estimates of noise assume independent prompts."""
         first: dict[str, int] = {}
         for index in sorted(tallies):
-            first.setdefault(question_key(self._prompts[index].text, self._prompts[index].prompt_id), index)
+            first.setdefault(self._prompts[index].question, index)
         kept = set(first.values())
         return {index: tally for index, tally in tallies.items() if index in kept}
 
@@ -229,7 +229,8 @@ class Evaluator:
         drawn: dict[Role, list[Group]] = {role: [] for role in passes}
         count = len(self._prompts)
         model = f"the model after {counted(step, 'step')}" if step else "the base model"
-        show_progress(f"{model} on {counted(count, 'held-out prompt')}")
+        is_watched = self._book is not None and not holds_out_prompts(self._config)
+        show_progress(f"{model} on {counted(count, 'training prompt' if is_watched else 'held-out prompt')}")
         # All passes run together, so that the samplers wait only once for the longest completions.
         requests = [
             self._rollout.request(GroupKey(self._branch, role, index), prompt, sampling, version)

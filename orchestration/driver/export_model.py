@@ -20,6 +20,7 @@ from quorum.data.prompts.shared_format import SharedFormat
 from quorum.errors import ConfigError, DataError, QuorumError
 from quorum.learner.model.sampler_parity import long_rope_threshold
 from quorum.learner.rank_group import LearnerRanks
+from quorum.types import Role
 from quorum.utils.signals import StopSignals
 from quorum.utils.storage import fsync_dir, remove_directory, staging_beside, storage_errors
 
@@ -56,7 +57,7 @@ def select_model(run_path: Path, config: RunConfig, exported: int = 0) -> Select
         return None
     selection = Candidates.of_run(run_path, config).select([exported, *checkpoint_steps(run_path)])
     if selection is None and needs_reference(config.checkpoint.best_metric):
-        _LOG.info("No saved model was scored against held-out answers, so the last model is exported.")
+        _LOG.info("No saved model was scored against enough held-out answers, so the last model is exported.")
     elif selection is None:
         _LOG.warning(
             f"No saved model has a value for checkpoint.best_metric={config.checkpoint.best_metric}, so the last "
@@ -120,7 +121,7 @@ def _write_files(
     is_trained = step > 0 and not had_no_gradient(run, step)
     method = describe_run(run.path, config, name_of=public_name) if is_trained else None
     extractor = config.voting.extractor.name
-    sample = _training_sample(config)
+    sample = training_sample(config)
     write_prompt_format(staged, config, final, extractor, method, sample=sample, max_context=_max_context(config))
     with open(staged / "README.md", "a", encoding="utf-8") as card:
         card.write(describe_rewards(config.voting) if is_trained else "")
@@ -133,7 +134,7 @@ def _write_files(
             card.write(f"{UNVERIFIED} To check it, run `{review_command(config, 'RUN')}` on the run's directory.\n")
 
 
-def _training_sample(config: RunConfig) -> PromptSample | None:
+def training_sample(config: RunConfig) -> PromptSample | None:
     """Return the run's first prompt with the format of all. A run that has not stored it gets it from its data."""
     try:
         stored = TypeAdapter(PromptSample).validate_json((config.run_path / SAMPLE_FILE).read_bytes())
@@ -189,6 +190,11 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     config = changed(stored_config(path, overrides, registries()), {"run.dir": str(path)})
     _refuse_existing(final)
     selection = select_model(path, config) if step is None and checkpoint_steps(path) else None
+    if step is None and config.selects_model and _has_lost_its_curve(path):
+        raise DataError(
+            f"A resume of {path} changed its evaluation and ended before it had evaluated a model, so none can be "
+            "selected. Resume the run again, or name a checkpoint with --step."
+        )
     if selection is not None:
         _warn_of_newer_checkpoint(path, selection)
     is_base = selection is not None and selection.step == 0
@@ -210,6 +216,11 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
                 learner, final, config, 0 if is_base else state.step, is_selected=selection is not None
             )
     return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
+
+
+def _has_lost_its_curve(run_path: Path) -> bool:
+    run = RunReader(run_path)
+    return bool(run.files(Role.EVAL)) and not run.evaluation_files
 
 
 def _check_base(config: RunConfig, run_path: Path, *, is_exported: bool) -> None:

@@ -11,19 +11,23 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from quorum.stats import question_key
+from quorum.utils.questions import question_of_row
 
 from ..monitoring.vote_metrics import majority_of
 from ..records.evaluation_identity import incomparable_attempts
 from ..records.group_table import read_file
+from ..records.jsonl import Row
 from ..records.run_reader import RunReader
 
 DIVERSITY, DIVERSITY_NOISE = "eval/diversity", "eval/diversity_noise"
 NUM_COMMON = 3
 """The most answers that are counted together, because a policy with many classes can also collapse to two or three."""
 GreedyAnswers = Mapping[tuple[str, str], str]
-"""Maps (data source, question) to the greedy answer. Questions without an answer are omitted."""
-_COLUMNS = ("prompt_id", "prompt_text", "data_source", "answers", "cluster", "sizes", "representatives", "ineligible")
+"""Maps (data source, prompt ID) to the greedy answer, for one copy of each question that has an answer."""
+_COLUMNS = (
+    *("prompt_id", "prompt_text", "question_hash", "data_source"),
+    *("answers", "cluster", "sizes", "representatives", "ineligible"),
+)
 
 
 def diversity_at(run_path: Path, step: int) -> dict[str, float]:
@@ -62,8 +66,11 @@ def _gain_of_common(pairs: Sequence[tuple[str, str]], count: int) -> tuple[float
 
 
 def _read_answers(path: Path) -> GreedyAnswers:
+    first_copies: dict[tuple[str, str], Row] = {}
+    for row in read_file(path, _COLUMNS).to_pylist():
+        first_copies.setdefault((row["data_source"], question_of_row(row)), row)
     return {
-        (row["data_source"], question_key(row["prompt_text"], row["prompt_id"])): answer
-        for row in read_file(path, _COLUMNS).to_pylist()
+        (row["data_source"], row["prompt_id"]): answer
+        for row in first_copies.values()
         if row["answers"] and (answer := majority_of(row)) is not None
     }

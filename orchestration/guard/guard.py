@@ -24,7 +24,7 @@ from quorum.migration import migrated_metrics
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 
 from ..monitoring.metrics import METRICS, check_names, format_value
-from ..records.evaluation_identity import incomparable_attempts
+from ..records.evaluation_identity import attempts_with_other_passes, incomparable_attempts
 from ..records.jsonl import current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from ..records.rollbacks import Rollbacks
 from ..records.run_reader import METRICS_FILE
@@ -606,7 +606,9 @@ Rows = list[tuple[int, dict[str, float]]]
 HEALTH = "eval/health"
 
 
-def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | None = None) -> Rows:
+def rows_of_run(
+    path: Path, branch: int | None = None, names: Sequence[str] | None = None, graded: range | None = None
+) -> Rows:
     """Read a run's metrics.jsonl in step order, without the rows that a restart or rollback made obsolete.
 
     Rows of the same step keep their order. An evaluation is skipped if it used other prompts or settings than the
@@ -617,6 +619,7 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
         branch: read the run as it was after this many rollbacks. For example, 0 ignores everything from the first
             rollback on. None reads the whole run.
         names: the metrics to read. None reads all metrics.
+        graded: the attempts whose evaluations count. None takes those that have graded answers as the run does now.
     """
     rollbacks = Rollbacks(path)
     rows = [
@@ -626,6 +629,9 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
         if branch is None or row.get("branch", 0) <= branch
     ]
     left_out = incomparable_attempts(path)
+    if graded is not None:
+        attempts = {row.get("incarnation", 0) for row in rows}
+        left_out = attempts_with_other_passes(path).union(one for one in attempts if one not in graded)
     return in_order([row for row in rows if row.get("incarnation", 0) not in left_out or not is_evaluation(row)])
 
 

@@ -13,6 +13,9 @@ from typing import Self
 
 from quorum.configs.schema import RunConfig
 
+from ..records.choice_files import logged_choices
+from ..records.evaluation_identity import last_graded_attempts
+from ..records.export_evidence import has_enough_answers
 from ..records.jsonl import is_evaluation, needs_reference
 from ..records.run_reader import EVALUATIONS_FILE, RunReader
 from ..records.selection_record import ACCURACY, Selection
@@ -39,11 +42,15 @@ class Candidates:
     metric: str = "auto"
     """The value of `checkpoint.best_metric`."""
     may_use_answers: bool = True
+    is_metric_automatic: bool = False
+    """Whether Quorum has chosen `metric`. Too few answers then rank no model."""
 
     @classmethod
     def of_run(cls, path: Path, config: RunConfig) -> Self:
         """Read the evaluations that can be compared with the run's latest one."""
-        evaluations = {step: row for step, row in rows_of_run(path) if is_evaluation(row)}
+        evaluations = {
+            step: row for step, row in rows_of_run(path, graded=last_graded_attempts(path)) if is_evaluation(row)
+        }
         # The audit may have finished after the driver logged its row, or have scored it again with other answers.
         for step, (*_, scored) in RunReader(path).rows(EVALUATIONS_FILE).items():
             if step in evaluations:
@@ -51,14 +58,17 @@ class Candidates:
                 scores = {name: value for name, value in scored.items() if needs_reference(name) and value is not None}
                 evaluations[step] = label_free | scores
         # A rollback trains on from a kept checkpoint, so ground truth must not decide which ones are kept.
-        return cls(evaluations, config.checkpoint.best_metric, "rollback" not in config.guard.actions)
+        may_use_answers = "rollback" not in config.guard.actions
+        is_automatic = any(choice.setting == "checkpoint.best_metric" for choice in logged_choices(path, config))
+        return cls(evaluations, config.checkpoint.best_metric, may_use_answers, is_automatic)
 
     @property
     def basis(self) -> str:
         """The measure that ranks the candidates: `ACCURACY`, or the name of one metric."""
         if self.metric != "auto":
             return self.metric
-        return ACCURACY if self.may_use_answers and SAMPLED in self._baseline else HEALTH
+        has_answers = SAMPLED in self._baseline and has_enough_answers(self._baseline)
+        return ACCURACY if self.may_use_answers and has_answers else HEALTH
 
     @property
     def _baseline(self) -> Metrics:
@@ -68,6 +78,8 @@ class Candidates:
         """Return the score of the model after `step` steps, or None if that model is unscored or ruled out."""
         row = self.evaluations.get(step)
         if row is None or self._objection(row):
+            return None
+        if self.is_metric_automatic and needs_reference(self.metric) and not has_enough_answers(row):
             return None
         names = [name for name in _SCORES if name in self._baseline] if self.basis == ACCURACY else [self.basis]
         return fmean(row[name] for name in names) if row.keys() >= set(names) else None

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import sys
 from bisect import bisect_right
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from quorum.data.prompts.loading import PromptSet
-from quorum.types import Prompt
+from quorum.types import Prompt, Role
 
-from .jsonl import append_rows, needs_reference, read_rows
+from .group_table import closed_files
+from .jsonl import append_rows, is_evaluation, needs_reference, read_rows, stream_rows
 from .stretches import first_graded_attempt, read_stretches
 
 EVALUATED_ON = "evaluations.jsonl"
@@ -67,8 +69,30 @@ def incomparable_attempts(run_path: Path) -> frozenset[int]:
 
 
 def attempts_with_other_scores(run_path: Path) -> frozenset[int]:
-    """Return the attempts (starts or restarts) whose accuracy was sampled or graded in another way than now."""
-    return attempts_with_other_sampling(run_path).union(range(first_graded_attempt(run_path)))
+    """Return the attempts (starts or restarts) whose accuracy was sampled in another way, or has been graded again."""
+    return attempts_with_other_sampling(run_path).union(range(last_graded_attempts(run_path).start))
+
+
+def last_graded_attempts(run_path: Path) -> range:
+    """Return the attempts of the latest way of grading that has covered all the evaluations stored before it.
+
+    While a resume grades them again, or after it was interrupted, the earlier scores therefore still serve.
+    """
+    stretches = [stretch for stretch in read_stretches(run_path) if stretch.regrades]
+    end = sys.maxsize
+    if not stretches:
+        return range(end)
+    others = attempts_with_other_passes(run_path)
+    stored = [step for step, file in closed_files(run_path, Role.EVAL).items() if file.incarnation not in others]
+    rows = filter(is_evaluation, stream_rows(run_path / "metrics.jsonl", '"eval/'))
+    measured = [(row.get("incarnation", 0), row["step"]) for row in rows]
+    for stretch in reversed(stretches):
+        attempts = range(stretch.incarnation, end)
+        graded = {step for attempt, step in measured if attempt in attempts}
+        if graded.issuperset(step for step in stored if step <= stretch.step):
+            return attempts
+        end = stretch.incarnation
+    return range(end)
 
 
 def attempts_with_other_passes(run_path: Path) -> frozenset[int]:

@@ -45,7 +45,7 @@ ARROW_BYTES = (1 << 31) - 1
 RECORD_BYTES = 1 << 30
 """The size limit in bytes for the completions in one Arrow record batch. A batch of one prompt may be larger."""
 FINISH_REASONS: tuple[str, ...] = get_args(FinishReason)
-_GROUP_FIELDS = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts")
+_GROUP_FIELDS = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts", "question_hash")
 
 
 def _list_of(value_type: pa.DataType) -> pa.ListType:
@@ -123,6 +123,7 @@ GROUP_SCHEMA = pa.schema(
         ("tool_values", _list_of(pa.string())),
         ("round", pa.int32()),
         ("completion_tokens", _list_of(pa.int32())),
+        ("question_hash", pa.string()),
     ],
     metadata={"quorum.groups": "2"},
 )

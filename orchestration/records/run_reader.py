@@ -15,7 +15,12 @@ import pyarrow as pa
 from quorum.configs.schema import RunConfig
 from quorum.types import Role
 
-from .evaluation_identity import attempts_with_other_sampling, attempts_with_other_scores, earlier_curves
+from .evaluation_identity import (
+    attempts_with_other_sampling,
+    attempts_with_other_scores,
+    earlier_curves,
+    last_graded_attempts,
+)
 from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from .remote_groups import has_group_file
@@ -141,13 +146,18 @@ class RunReader:
         role = Role.EVAL if name == EVALUATIONS_FILE else Role.TRAIN
         for row in stream_rows(self.path / name, mark):
             is_evaluated = role is Role.EVAL or is_evaluation(row) or row.get("role") == Role.EVAL
-            is_measured_otherwise = is_evaluated and row.get("incarnation", 0) in self._other_attempts
+            attempt = row.get("incarnation", 0)
+            is_measured_otherwise = is_evaluated and (attempt in self._other_attempts or attempt not in self._graded)
             if self._rollbacks.keep_row(row, role) and not is_measured_otherwise:
                 yield row
 
     @cached_property
     def _other_attempts(self) -> frozenset[int]:
         return attempts_with_other_scores(self.path)
+
+    @cached_property
+    def _graded(self) -> range:
+        return last_graded_attempts(self.path)
 
     @cached_property
     def _rollbacks(self) -> Rollbacks:

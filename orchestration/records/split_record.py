@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from quorum.configs.data_sections import HeldOutPrompts
@@ -27,7 +27,7 @@ class SplitRecord:
 def write_split_record(run_path: Path, config: RunConfig) -> None:
     """Store the held-out prompts that the training sources carry, if they have any."""
     held_out = tuple(source.held_out for source in config.data.train)
-    if any(one.prompt_ids for one in held_out):
+    if any(one.prompt_ids or one.excluded_ids for one in held_out):
         write_record(run_path / FILE_NAME, SplitRecord(held_out))
 
 
@@ -42,7 +42,7 @@ def with_held_out(config: RunConfig, held_out: Sequence[HeldOutPrompts]) -> RunC
     for index, (source, prompts) in enumerate(zip(config.data.train, held_out, strict=False)):
         train[index] = source.with_held_out(prompts)
         for other in held_out_parts(config, source):
-            evaluation[other] = evaluation[other].with_held_out(prompts)
+            evaluation[other] = evaluation[other].with_held_out(replace(prompts, excluded_ids=()))
     config = changed(config, {"data.train": tuple(train)})
     return changed(config, {"evaluation.data": tuple(evaluation)}) if evaluation else config
 

@@ -11,24 +11,26 @@ from quorum.data.sources.columns import ANSWER_COLUMNS, detect_prompt_column, fi
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.questions import read_whole_question, whole_question_columns
 from quorum.data.sources.rows import columns_of, first_rows_of, read_rows, source_format
+from quorum.data.sources.splits import describe_source
 from quorum.errors import DataError
 from quorum.utils.terminal import counted
 
+from ..records.export_evidence import is_trained_on
 from .preflight import Preflight
 
 
 def data_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     """Yield one line per data source, with its number of prompts and its columns. No ground truth is read."""
-    for purpose, sources, prompts in (
-        ("training", config.data.train, checked.train),
-        ("held-out", config.evaluation.data, checked.evaluation),
-    ):
+    for sources, prompts in ((config.data.train, checked.train), (config.evaluation.data, checked.evaluation)):
         if prompts is None or prompts.facts is None:
             continue
         named = with_fallback_answers(sources, config.voting.columns)
         for source, part in zip(named, prompts.facts.parts, strict=False):
-            count = part.stop - part.start
-            yield f"{counted(count, f'{purpose} prompt')} from {source.path} ({_columns(resolved(source))})"
+            purpose = "evaluated training" if is_trained_on(source, config) else "held-out"
+            count = counted(part.stop - part.start, f"{'training' if prompts is checked.train else purpose} prompt")
+            line = f"{count} from {describe_source(source)} ({_columns(resolved(source))})"
+            num_excluded = len(source.held_out.excluded_ids)
+            yield f"{line}, without {num_excluded:,} whose questions are held out" if num_excluded else line
 
 
 def _columns(source: DataSource) -> str:

@@ -13,17 +13,18 @@ Some evaluations also have a greedy pass. It shows whether training beats what t
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError
+from quorum.migration import earlier_sample_rank
 from quorum.registry import built_in_name
-from quorum.stats import question_key
 from quorum.types import Prompt, Role, SamplingSettings
 
+from ..records.evaluation_identity import current_prompts_hash, hash_of_prompts
 from ..records.jsonl import needs_reference
 from .sampling import evaluation_sampling, train_sampling
 
@@ -68,7 +69,8 @@ def evaluation_sources(config: RunConfig) -> Sequence[DataSource]:
 def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence[Prompt]:
     """Return the held-out prompts that a training run evaluates, which `evaluation.max_prompts` can limit.
 
-    The sample depends only on the prompts' texts. It takes a second copy of a question only after all first copies.
+    The sample depends only on the questions, so runs with other prompt formats take the same one. It takes a second
+    copy of a question only after all first copies. A stored run keeps its sample.
 
     Raises:
         ConfigError: `evaluation.skip_prompts` leaves no prompt of a data set.
@@ -77,10 +79,19 @@ def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence
     skip = config.evaluation.skip_prompts
     if not skip and not 0 < limit < len(prompts):
         return prompts
+    if evaluated := current_prompts_hash(config.run_path):
+        earlier = _sample(prompts, limit, skip, lambda prompt: earlier_sample_rank(prompt.text))
+        if hash_of_prompts(earlier) == evaluated:
+            return earlier
+    return _sample(prompts, limit, skip, lambda prompt: prompt.question)
+
+
+def _sample(prompts: Sequence[Prompt], limit: int, skip: int, rank: Callable[[Prompt], str]) -> list[Prompt]:
+    """Return the `limit` prompts of each data set that follow its first `skip` ones in the order of `rank`."""
     copies: Counter[tuple[str, str]] = Counter()
     ranked = defaultdict(list)
     for index, prompt in enumerate(prompts):
-        source, question = prompt.data_source, question_key(prompt.text, prompt.prompt_id)
+        source, question = prompt.data_source, rank(prompt)
         copies[source, question] += 1
         ranked[source].append((copies[source, question], question, index))
     kept = []

@@ -9,6 +9,7 @@ from typing import Any
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
+from quorum.data.exported_format import with_training_format
 from quorum.data.ground_truth.references import load_agreements
 from quorum.data.model_files import check_model_dir, load_tokenizer
 from quorum.data.prompts.loading import PromptSet, load_prompts
@@ -27,6 +28,7 @@ from ..records.run_config import stored_config
 from .checks.model_checks import check_fit, check_round_trip, check_same_rope
 from .checks.tool_checks import check_tools, prompt_tools
 from .checks.weight_checks import check_no_adapter
+from .evaluation_passes import evaluation_sources
 from .label_table import match_rows
 from .labels import check_pairs, needs_pairs
 from .stored_groups import GroupSource, find_groups
@@ -100,6 +102,14 @@ def load_training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet,
     if needs_pairs(config):
         train.order(config.run.seed, config.data.shuffle, in_pairs=True)
     return train, None
+
+
+def load_evaluation_prompts(config: RunConfig, tokenizer: Any, train: PromptSet | None) -> PromptSet:
+    """Return the prompts of `evaluation.data`. They get the format that all prompts in `train` share, if it has any."""
+    sources = evaluation_sources(config)
+    if train is not None and train.facts is not None:
+        sources = with_training_format(sources, config.data, train.facts.shared_format)
+    return load_run_prompts(config, sources, tokenizer)
 
 
 def load_run_prompts(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> PromptSet:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from os.path import commonprefix
 from pathlib import Path
 
@@ -13,6 +13,8 @@ from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.references import read_label_rows
 from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.identity import resolved
+from quorum.data.sources.stored_questions import parsed_prompts
+from quorum.migration import earlier_question_hash, is_earlier_question_hash
 from quorum.types import Role
 
 from ..records.run_reader import RunReader
@@ -33,12 +35,14 @@ def match_rows(path: str, prompts: PromptSet, config: RunConfig) -> dict[str, st
     ids = list(prompts.column("prompt_id"))
     same_ids = [one for one in ids if one in table_ids]
     texts = dict(zip(ids, prompts.column("text"), strict=True))
-    hashes = dict(zip(ids, prompts.column("question_hash"), strict=True)) if prompts.facts else {}
+    hashes = dict(zip(ids, prompts.column("question_hash"), strict=True))
     table_texts = _column(path, "prompt_text") or _texts_beside(path, table_ids)
     table_hashes = _column(path, "question_hash")
     # Rows without a question, which a user may have added, have only their ID.
     unchecked = {one: one for one in same_ids if one not in table_texts and one not in table_hashes}
-    matches = _equal_values(texts, table_texts) | _equal_values(hashes, table_hashes)
+    if prompts.facts and any(map(is_earlier_question_hash, table_hashes.values())):
+        hashes = _earlier_hashes(config, texts.keys())
+    matches = _equal_values(hashes, table_hashes) | _equal_values(texts, table_texts)
     matches = (matches or _overlapping_texts(texts, table_texts)) | unchecked
     if unchecked and any(resolved(source).columns.id is None for source in config.data.train):
         _LOG.warning(
@@ -51,6 +55,15 @@ def match_rows(path: str, prompts: PromptSet, config: RunConfig) -> dict[str, st
             "them, run `quorum label` again with this run's data and prompt template."
         )
     return matches
+
+
+def _earlier_hashes(config: RunConfig, ids: Container[str]) -> dict[str, str]:
+    """Return the hashes that a table of an earlier release has for the training prompts `ids`."""
+    return {
+        prompt_id: earlier_question_hash((turn.role, turn.content) for turn in asked.turns())
+        for prompt_id, asked in parsed_prompts(config.data.train)
+        if prompt_id in ids
+    }
 
 
 def _column(path: str, name: str) -> dict[str, str]:

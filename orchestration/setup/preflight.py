@@ -61,8 +61,15 @@ from .checks.routing_checks import check_routing
 from .checks.source_advice import with_full_names
 from .checks.tool_checks import check_tools, tool_notes
 from .choosers.token_limits import thinking_notes
-from .evaluation_passes import evaluated_prompts, evaluation_sources
-from .inputs import choose_teacher, load_base_agreements, load_run_prompts, load_training_prompts, with_teacher_prompts
+from .evaluation_data import check_splits
+from .evaluation_passes import evaluated_prompts
+from .inputs import (
+    choose_teacher,
+    load_base_agreements,
+    load_evaluation_prompts,
+    load_training_prompts,
+    with_teacher_prompts,
+)
 from .labels import make_label_provider
 from .resolve import ResolvedRun
 from .stored_groups import GroupSource
@@ -167,14 +174,14 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
             dispenser = attempt(make_label_provider, config, train)
             base = attempt(load_base_agreements, config, train) or {}
         if config.evaluation.data and mode != "train_only":
-            evaluation = attempt(load_run_prompts, config, evaluation_sources(config), tokenizer)
+            evaluation = attempt(load_evaluation_prompts, config, tokenizer, train)
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     num_evaluated = len(attempt(evaluated_prompts, config, evaluation) or ())
     notes = _run_notes(config, train, evaluation, num_evaluated)
     notes += attempt(check_round_trip, None if source else train, config.model, tokenizer) or []
     notes += attempt(check_round_trip, evaluation, config.model, tokenizer) or []
-    notes += thinking_notes(config, train, tokenizer) + (attempt(_check_answer_columns, config, mode) or [])
+    notes += thinking_notes(config, train, tokenizer) + (attempt(_check_sources, run, mode, purpose) or [])
     notes += _check_learner(run, None if mode == "rollout_only" else model, plan, problems)
     if with_learner and model is not None:
         notes += attempt(check_disk_space, config, model, num_evaluated) or []
@@ -251,10 +258,12 @@ def _checked_tokenizer(config: RunConfig, problems: _Problems) -> Any:
     return tokenizer
 
 
-def _check_answer_columns(config: RunConfig, mode: str) -> list[str]:
-    """Return warnings about data sources that lack their ground-truth column."""
+def _check_sources(run: ResolvedRun, mode: str, purpose: Purpose) -> list[str]:
+    """Refuse a data source whose split is unclear. Return warnings about those that lack their ground-truth column."""
+    config = run.config
     if mode == "train_only":  # This mode trains on stored groups, so the data files may be absent.
         return []
+    check_splits(config, with_training=purpose != "evaluate" and run.resumed is None)
     return answer_notes(config.data.train, with_fallback_answers(config.evaluation.data, config.voting.columns))
 
 

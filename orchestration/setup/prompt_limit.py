@@ -14,8 +14,7 @@ from quorum.errors import DataError
 from quorum.types import Role
 
 from ..records.run_config import stored_config
-from .evaluation_passes import evaluation_sources
-from .inputs import load_run_prompts
+from .inputs import load_evaluation_prompts, load_run_prompts
 from .same_data import changes_extractor, has_stored_hash, stored_prompts
 
 
@@ -44,8 +43,9 @@ def _prompt_lengths(config: RunConfig) -> dict[str, int]:
     """Return the number of tokens of each training and evaluation prompt, by prompt ID."""
     unlimited = changed(config, {"data.max_prompt_tokens": sys.maxsize})
     tokenizer = load_tokenizer(config.model)
+    train = load_run_prompts(unlimited, config.data.train, tokenizer)
+    held_out = [load_evaluation_prompts(unlimited, tokenizer, train)] if config.evaluation.data else []
     lengths: dict[str, int] = {}
-    for sources in filter(None, (config.data.train, evaluation_sources(config))):
-        prompts = load_run_prompts(unlimited, sources, tokenizer)
+    for prompts in (train, *held_out):
         lengths.update(zip(prompts.column("prompt_id"), map(len, prompts.column("token_ids")), strict=True))
     return lengths

@@ -14,8 +14,7 @@ from quorum.data.prompts.loading import PromptSet
 from quorum.errors import QuorumError
 from quorum.utils.reasoning import MARKERS, trailing_opening
 
-from .evaluation_passes import evaluation_sources
-from .inputs import load_run_prompts
+from .inputs import load_evaluation_prompts, load_run_prompts
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +43,17 @@ def expects_thinking(config: RunConfig, prompts: PromptSet, tokenizer: Any) -> b
 
 def survey_prompts(config: RunConfig, limits: Sequence[int], *, with_training: bool) -> PromptSurvey:
     """Measure the prompts at the first of the token `limits` that keeps all of them, or else at the last one."""
-    sources = [config.data.train] if with_training else []
-    sources += [tuple(evaluation_sources(config))] if config.evaluation.data else []
     survey = PromptSurvey()
-    for limit in limits if sources else ():
+    for limit in limits if with_training or config.evaluation.data else ():
         with suppress(QuorumError):  # The checks report unreadable data.
             tokenizer = load_tokenizer(config.model)
             limited = changed(config, {"data.max_prompt_tokens": limit})
-            sets = [load_run_prompts(limited, one, tokenizer) for one in sources]
+            train = load_run_prompts(limited, config.data.train, tokenizer) if with_training else None
+            held_out = load_evaluation_prompts(limited, tokenizer, train) if config.evaluation.data else None
+            sets = [one for one in (train, held_out) if one is not None]
             thinks = expects_thinking(config, sets[0], tokenizer)
-            num_held_out = len(sets[-1].prompts) if config.evaluation.data else 0
-            num_shared = sets[0].count_shared(sets[1]) if len(sets) > 1 else 0
+            num_held_out = len(held_out.prompts) if held_out else 0
+            num_shared = train.count_shared(held_out) if train and held_out else 0
             longest = max(one.longest for one in sets)
             survey = PromptSurvey(len(sets[0].prompts), longest, thinks, num_held_out, num_shared)
             if not any(one.num_dropped_too_long for one in sets):

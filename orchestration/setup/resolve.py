@@ -18,6 +18,7 @@ from quorum.voting.rewards.function_loader import with_absolute_function_paths, 
 
 from ..config_loader import load_run_config
 from ..records.layout_record import LayoutRecord
+from ..records.run_config import stored_config
 from .choosers.disk import choose_kept_checkpoints
 from .choosers.draft import Draft
 from .choosers.evaluation_schedule import choose_evaluation_schedule, choose_evaluation_size
@@ -43,6 +44,7 @@ from .choosers.training import (
     choose_small_batch,
 )
 from .choosers.updates import choose_intervals, choose_updates
+from .evaluation_data import with_evaluated_splits, with_replaced_files, without_evaluated_questions
 from .machine import Machine, detect_machine
 from .prompt_limit import prompt_limit_choices
 from .resume import job_choices, resumed_config
@@ -152,7 +154,7 @@ def resolve(
             refuse_run_dir_in_upload(given.run_path)
             given = with_answer_parameters(with_absolute_function_paths(given))
         if with_learner:
-            given = with_holdout(given, assumes_data=bool(machine and machine.described))
+            given = _with_evaluation_data(given, source, overrides, is_planned=bool(machine and machine.described))
     choices = prompt_limit_choices(given, path) if path else job_choices(given)
     if with_learner and (home := path or run_of_config(source)):
         choices += other_signal_choices(given, home, overrides)
@@ -170,6 +172,16 @@ def resolve(
     layout = new_layout_record(given, machine)
     run = ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit, layout)
     return run if failure else replace(run, has_read_prompts=draft.survey.num_prompts > 0)
+
+
+def _with_evaluation_data(
+    config: RunConfig, source: str | Path | RunConfig | None, overrides: Sequence[str], *, is_planned: bool
+) -> RunConfig:
+    """Decide which prompts a new run evaluates, and keep them out of training. A plan may lack the data."""
+    if home := run_of_config(source):
+        config = with_replaced_files(config, stored_config(home), overrides)
+    config = with_holdout(with_evaluated_splits(config), assumes_data=is_planned)
+    return without_evaluated_questions(config)
 
 
 def _resolve_resume(layout: ResumedLayout) -> ResolvedRun:

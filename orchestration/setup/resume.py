@@ -34,6 +34,7 @@ from ..records.store import is_url
 from ..records.stretches import Stretch
 from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
+from .evaluation_data import with_replaced_files, with_splits_of_run
 from .run_split import with_resumed_split
 from .same_data import check_same_prompts
 from .steering import last_settings, refuse_fixed_changes, with_own_evaluation_limit
@@ -52,6 +53,7 @@ def resumed_config(
     old = stored_config(path)
     given = stored_config(path, overrides, registries(), source=config)
     _refuse_another_place(path, given, overrides)
+    given = with_replaced_files(given, old, overrides)
     new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
     new = read_places(path).with_prompt_ids(new)
     trained = last_settings(path, old)
@@ -83,7 +85,7 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
     for name in names:
         if name not in given:
             config = changed(config, {name: attrgetter(name)(run)})
-    config = with_parts_of_run(config, run)
+    config = with_splits_of_run(with_parts_of_run(config, run), run)
     if problems := config.unfixable_problems():
         raise ConfigError(problems)
     return config

@@ -29,7 +29,7 @@ def with_split_ids(config: RunConfig) -> RunConfig:
             source, parts = resolved(given), held_out_parts(config, given)
             name = evaluation_names[parts[0]] if parts else train_name
             prompt_ids = tuple(prompt_id_of(name, key) for key in split_of(source).keys)
-            prompts = HeldOutPrompts(name, source.columns.id, prompt_ids)
+            prompts = HeldOutPrompts(name, source.columns.id, prompt_ids, prompts.excluded_ids)
         held_out.append(prompts)
     return with_held_out(config, held_out)
 

@@ -33,7 +33,7 @@ from ..records.run_config import stored_config
 from ..records.stretches import config_of_attempt
 from .checks.adaptive_checks import settings_that_need_full_groups
 
-_COLUMNS = ("group_id", "prompt_id", "data_source", "prompt_text", "prompt_token_ids", "loss_weight")
+_COLUMNS = ("group_id", "prompt_id", "data_source", "prompt_text", "prompt_token_ids", "loss_weight", "question_hash")
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +140,7 @@ def _stored_groups(path: Path, extractors: Mapping[str, str]) -> Iterator[tuple[
                 data_source=row["data_source"],
                 token_ids=np.asarray(row["prompt_token_ids"], dtype=np.int32),
                 text=row["prompt_text"],
+                question_hash=row["question_hash"] or "",
                 extractor=extractors.get(row["prompt_id"]),
             )
             found.append((row["group_id"], (str(file.path.absolute()), number), prompt, row["loss_weight"]))

@@ -16,11 +16,11 @@ from quorum.orchestration.records.export_evidence import had_no_gradient
 from quorum.orchestration.records.group_table import row_groups
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.orchestration.setup.choosers.selection import CONTROL_RULES
+from quorum.orchestration.setup.choosers import selection
 
-from ..registry import built_in_name
-from ..stats import Interval, paired_difference, question_key, selected_interval, source_mean
+from ..stats import Interval, paired_difference, selected_interval, source_mean
 from ..types import Role
+from ..utils.questions import question_of_row
 from ..utils.terminal import counted
 
 Between = tuple[int, int] | None
@@ -72,7 +72,7 @@ def lacks_signal(run: RunReader) -> bool:
 
 def is_control(run: RunReader) -> bool:
     """Return whether a run's rule is a control, which does not reward agreement with the pseudo-label."""
-    return built_in_name("rule", run.config.voting.rule.name) in CONTROL_RULES
+    return selection.is_control(run.config)
 
 
 def wrong_labels_caveat(run: RunReader) -> str:
@@ -219,8 +219,8 @@ def voted_groups(path: Path, columns: Sequence[str] = ()) -> Iterator[Row]:
 
 def _add_completions(found: Evaluation, path: Path, scores: Mapping[str, Row], *, is_greedy: bool) -> None:
     """Add the answers in the file `path` to `found`. If `scores` lists any prompts by ID, add only those prompts."""
-    rows = list(voted_groups(path, ["prompt_text"]))
-    questions = {row["prompt_id"]: question_key(row["prompt_text"], row["prompt_id"]) for row in rows}
+    rows = list(voted_groups(path, ["prompt_text", "question_hash"]))
+    questions = {row["prompt_id"]: question_of_row(row) for row in rows}
     kept = [row for row in rows if not scores or row["prompt_id"] in scores]
     if not is_greedy:
         found.num_unscored = len(set(questions.values()) - {questions[row["prompt_id"]] for row in kept})
@@ -246,6 +246,8 @@ class EvaluationPair:
     last: Evaluation
     num_candidates: int = 1
     """The number of trained models from which `last` was selected on the same prompts. Intervals widen with it."""
+    prompt_kind: str = "held-out"
+    """The word with which a verdict describes the prompts."""
 
     def change(self, measure: Measure, source: str | None = None, baseline: Measure | None = None) -> Change | None:
         """Return how a measure changed, over the prompts that have it in both evaluations, or None if there are none.

@@ -9,8 +9,8 @@ from quorum.configs.choices import describe_choices
 from quorum.configs.load import show_config, show_override
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
-from quorum.orchestration.monitoring.audit.answer_count import few_answers_notes
 from quorum.orchestration.monitoring.audit.stale_scores import stale_files
+from quorum.orchestration.records.export_evidence import MIN_HELD_OUT, holds_out_prompts
 from quorum.orchestration.setup.changed_data import held_out_hash
 from quorum.orchestration.setup.checked_run import CheckedRun, check_run
 from quorum.orchestration.setup.choosers.draft import Draft
@@ -66,8 +66,8 @@ def _summary_lines(run: CheckedRun, verdict: str, overrides: Sequence[str]) -> I
 def _check_held_out_answers(run: CheckedRun) -> tuple[str, list[str]]:
     """Return a sentence on the ground truth that the run's verdict will rest on, and notes about those answers."""
     config, held_out = run.config, run.checked.evaluation
+    fix = "To measure whether training helps, set evaluation.data, or give at least 100 prompts and leave it unset."
     if held_out is None:
-        fix = "To measure whether training helps, set evaluation.data, or give at least 100 prompts and leave it unset."
         return f"None, because no prompts are held out. {fix}", []
     try:
         references = load_references(config.evaluation.data, config.voting)
@@ -75,7 +75,7 @@ def _check_held_out_answers(run: CheckedRun) -> tuple[str, list[str]]:
         return f"The ground truth cannot be read: {error}", []
     evaluated = evaluated_prompts(config, held_out)
     num_answered = sum(references.get(prompt.prompt_id) is not None for prompt in evaluated)
-    notes = few_answers_notes(config, num_answered, len(evaluated))
+    notes = []
     if run.resumed is None or (run.stretch and run.stretch.regrades):  # Its own note covers the new grading.
         stale = []
     else:
@@ -83,5 +83,9 @@ def _check_held_out_answers(run: CheckedRun) -> tuple[str, list[str]]:
     if stale:
         notes.append(f"The held-out answers have changed. A resume scores {counted(len(stale), 'evaluation')} again.")
     count = sum(references.get(one) is not None for one in held_out.column("prompt_id"))
+    if not holds_out_prompts(config):
+        return f"No prompts are held out, so the export will be unverified. {fix}", notes
     text = f"{count:,} of {len(held_out.prompts):,} held-out prompts have a ground-truth answer."
+    if 0 < num_answered < MIN_HELD_OUT:
+        text += f" With fewer than {MIN_HELD_OUT} answers, the export will be unverified."
     return text if count else f"{text} Judge the trained model with `quorum review`.", notes

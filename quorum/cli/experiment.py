@@ -165,7 +165,9 @@ def controls(
     ground-truth answers. Finished runs are skipped and interrupted runs resume, so you can repeat the command after
     Ctrl-C. The last line of output is RESULT followed by the results as JSON.
     """
+    from quorum.configs.sections import changed
     from quorum.orchestration.config_loader import load_run_config
+    from quorum.orchestration.records.run_config import stored_config
 
     from ..experiments.controls import compare, controls_experiment, required_references, reset_settings
     from ..experiments.runner import arm_runs, run_all
@@ -190,7 +192,8 @@ def controls(
     else:
         outcomes = run_all(runs, print_status)
     _exit_on_failure(outcomes)  # A verdict from only the runs that succeeded would be biased.
-    comparison = compare(resolved, runs, required_references(resolved))
+    evaluated = changed(resolved, {"evaluation.data": stored_config(runs[0].path).evaluation.data})
+    comparison = compare(evaluated, runs, required_references(evaluated))
     print_escaped(f"Saved the runs to {root}")
     print_escaped(comparison.text())
     print_result_line("controls", comparison.figures(), seed=loaded.first_seed, repeats=seeds)

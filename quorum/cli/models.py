@@ -79,6 +79,7 @@ def evaluate(
     result = run_evaluation(
         model, data, temperatures=temperatures, num_completions=n, out=out, preset=preset, overrides=overrides or ()
     )
+    print_escaped(f"Evaluated {result.data}")
     figures = {}
     for value, row in result.scores.items():
         print_escaped(f"temperature {value:g}" if value else "greedy")

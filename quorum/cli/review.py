@@ -17,6 +17,10 @@ if TYPE_CHECKING:
 _Prompts = Annotated[
     str | None, typer.Option(metavar="FILE", help="Held-out prompts.  [default: the run's evaluation set]")
 ]
+_Count = Annotated[
+    int | None,
+    typer.Option(min=1, help="Number of prompts to judge.  [default: 50, or with --page that of the finished review]"),
+]
 _Steps = Annotated[
     list[int] | None,
     typer.Option(
@@ -55,7 +59,7 @@ def review(
     run: AnyRun,
     overrides: Overrides = None,
     prompts: _Prompts = None,
-    count: Annotated[int, typer.Option(min=1, help="Number of prompts to judge.")] = 50,
+    count: _Count = None,
     steps: _Steps = None,
     include_trained: _IncludeTrained = False,
     write_sheet: Annotated[str | None, typer.Option(metavar="CSV", help="Write the answers to judge as CSV.")] = None,
@@ -75,16 +79,20 @@ def review(
     """
     from quorum.orchestration.jobs.client import run_directory
 
+    from ..analysis.report.review_record import finished_count
+    from ..analysis.review.result import DEFAULT_COUNT
     from ..analysis.review.sheet import INSTRUCTIONS
     from ..offline import review as reviews
 
     if grader and references:
         raise ConfigError("--grader and --references would overwrite each other's judgements. Use only one of them.")
+    path = run_directory(run)
+    reopened_count = finished_count(path) if page else None
     opened = reviews.review(
-        run_directory(run),
+        path,
         prompts=prompts,
         steps=steps or (),
-        count=count,
+        count=count or reopened_count or DEFAULT_COUNT,
         include_trained=include_trained,
         overrides=overrides or (),
     )

@@ -13,6 +13,9 @@ from .common import AnyRun, Run
 
 def report(
     run: AnyRun,
+    other: Annotated[
+        str | None, typer.Argument(metavar="[OTHER]", help="A second finished run, to compare with the first.")
+    ] = None,
     between: Annotated[
         tuple[int, int] | None,
         typer.Option(
@@ -27,12 +30,22 @@ def report(
     and the prompts whose majority answer turned right or wrong. This command does not need Ray, torch or vLLM.
 
     RUN can also be the URL of a run's copy (run.copy_to). The report is then written to the working directory.
+
+    With two runs, the command only prints how OTHER's exported model compares with RUN's. Both are graded in one way,
+    on the questions that their evaluations share.
     """
     from quorum.orchestration.jobs.client import run_directory
     from quorum.orchestration.records.store import is_url
 
     from ..analysis.report.report import story, write_remote_report, write_report
 
+    if other is not None:
+        from ..experiments.run_pair import compare_two_runs
+
+        if between is not None:
+            raise ConfigError(f"--between compares two steps of one run, but {other} is a second run. Remove one.")
+        print_escaped(compare_two_runs({name: run_directory(name) for name in (run, other)}))
+        return
     if is_url(run):
         summary, page = write_remote_report(run, between)
         print_escaped(f"{summary}\n\nOther commands, except `quorum train --resume`, need a local copy of this run.")

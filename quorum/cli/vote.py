@@ -20,6 +20,8 @@ _COLUMNS = {
     "labelled": ("labelled", "{:.1%}"),
     "kept": ("kept", "{:.1%}"),
     "agreement": ("agreement", "{:.3f}"),
+    "reward_mean": ("reward", "{:.3f}"),
+    "advantage_size": ("advantage", "{:.3f}"),
     "label_accuracy": ("label acc.", "{:.1%}"),
     "reward_accuracy": ("reward acc.", "{:.1%}"),
     "abstained": ("abstained", "{:.1%}"),
@@ -101,6 +103,8 @@ def vote(
       labelled     Fraction of groups that got a pseudo-label.
       kept         Fraction of groups that stay in the batch.
       agreement    Mean fraction of the votes that went to the winning answer.
+      reward       Mean reward of the completions in kept groups.
+      advantage    Mean distance of such a reward from the mean of its group.
       label acc.   Fraction of pseudo-labels that match the ground truth.
       reward acc.  Fraction of completions in kept groups that are rewarded if and only if they are correct.
       abstained    Fraction of completions without an answer.

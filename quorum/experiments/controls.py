@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from quorum.configs.experiment import BASE, BaseSection, ExperimentConfig
@@ -20,6 +20,7 @@ from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, read
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.setup.evaluation_data import with_evaluated_splits
 
 from ..analysis.evaluation import (
     CONTROLS,
@@ -33,11 +34,12 @@ from ..analysis.evaluation import (
     read_evaluation,
     wrong_labels_caveat,
 )
+from ..analysis.run_questions import evaluated_questions
 from ..errors import ConfigError, DataError
 from ..registry import built_in_name
 from ..stats import format_difference
 from ..utils.terminal import format_table
-from .comparison import Comparison, RunScores, compare_runs
+from .comparison import MIN_SEEDS, Comparison, RunScores, compare_runs
 from .runner import ArmRun
 
 # ---- The experiment
@@ -142,6 +144,7 @@ def required_references(config: RunConfig) -> References:
     Raises:
         DataError: there are no evaluation prompts, or none of them has a ground-truth answer.
     """
+    config = with_evaluated_splits(config)
     references = load_references(config.evaluation.data, config.voting)
     if not len(references):
         paths = ", ".join(source.path for source in config.evaluation.data)
@@ -158,6 +161,12 @@ def required_references(config: RunConfig) -> References:
 
 
 _BASELINES = {BASE: "the base model", "format-only": "the format-only control", "random": "the random control"}
+_OF_MODELS = {
+    "helped": "{} beat the base model's greedy decoding and both controls",
+    "harmed": "{} did worse than the base model with greedy decoding",
+    "undecided": "{} showed no clear lead",
+}
+"""The verdicts of too few seeds, which must not speak of the vote."""
 _COLUMNS: dict[str, Measure] = {"greedy": "greedy", "sampled": "average", "answered": "answered"}
 
 
@@ -217,6 +226,7 @@ class ControlsResult:
         leads = {f"over_{arm.replace('-', '_')}": self.lead_over(arm) for arm in _BASELINES}
         return {
             "verdict": self.verdict,
+            "scope": self.lead_over(BASE).scope,
             "measure": self.measure,
             "num_prompts": self.num_prompts,
             "seeds": list(self.scores[VOTE]),
@@ -255,14 +265,18 @@ class ControlsResult:
             unbeaten = f"{', '.join(others)} or {last}" if others else last
             first, rest = "there is no evidence that the vote helped", f"It did not clearly beat {unbeaten}."
         over_base = leads[_BASELINES[BASE]]
+        if over_base.scope == "models":
+            subject = "this model" if len(over_base.means) == 1 else "these models"
+            first = _OF_MODELS[self.verdict].format(subject)
+            rest = rest.replace("It ", f"{subject.capitalize()} ", 1) if self.verdict == "undecided" else ""
         if not self.has_signal:
             first, rest = f"{first}, and {NO_SIGNAL}", f"{rest} {NO_SIGNAL_ADVICE}"
         elif caveat := self._truncation_caveat():
             first += f", {'but' if self.verdict == 'helped' else 'and'} {caveat}"
             rest += f" {TRUNCATION_ADVICE}"
-        text, changes = f"Verdict: {first}. {rest}", _by_seed(over_base)
-        if len(changes) == 1:
-            return f"{text} This result is from one seed, and other seeds can differ. Repeat it with --seeds 3."
+        text, changes = f"Verdict: {first}. {rest.strip()}".strip(), _by_seed(over_base)
+        if over_base.scope == "models":
+            text += f" Other seeds can differ. For a verdict about the vote, repeat this with --seeds {MIN_SEEDS}."
         if min(changes) < 0 < max(changes):
             return (
                 f"{text} Depending on the seed, training changed greedy {self.measure} by {100 * min(changes):+.1f} to "
@@ -303,7 +317,8 @@ def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -
         )
     scores: dict[str, dict[int, Evaluation]] = {arm: {} for arm in (BASE, VOTE, *CONTROLS)}
     for arm, run, step, rows in graded:
-        scores[arm][run.seed] = read_evaluation(readers[run.name], step, {name: rows[name] for name in sorted(common)})
+        evaluation = read_evaluation(readers[run.name], step, {name: rows[name] for name in sorted(common)})
+        scores[arm][run.seed] = replace(evaluation, questions=evaluated_questions(readers[run.name], step))
     idle = [run for run in runs if run.arm == VOTE and lacks_signal(readers[run.name])]
     caveats = {run.name: wrong_labels_caveat(readers[run.name]) for run in runs if run.arm == VOTE}
     notes = [*(f"Warning: in {name}, {caveat}." for name, caveat in caveats.items() if caveat), *notes]

@@ -40,7 +40,9 @@ from ..analysis.evaluation import (
     read_evaluation,
     wrong_labels_caveat,
 )
+from ..analysis.grading import Grading, describe_extractors
 from ..analysis.rescoring import RescoredRun
+from ..analysis.run_questions import evaluated_questions
 from ..errors import ConfigError
 from ..registry import Entry, Options, Registry
 from ..stats import format_difference
@@ -95,6 +97,8 @@ class RunCurves:
     """Whether the greedy answer is correct, as 1 or 0, for each prompt ID in the last evaluation."""
     counts_ties_as_wrong: bool = False
     """Whether an earlier release scored the run, whose maj@n gave no credit for a tied vote."""
+    extractors: str = ""
+    """A description of the extractors that read the scored answers, or "" if they are unknown."""
 
     def with_last(self, last: Evaluation) -> RunCurves:
         """Return a copy of these curves whose scores per prompt are those of the evaluation `last`."""
@@ -123,12 +127,12 @@ def arm_curve(runs: Sequence[RunCurves], metric: str) -> dict[int, list[float]]:
     return {step: [one[step] for one in series] for step in sorted(common)}
 
 
-def read_run(arm: str, seed: int, path: Path, *, regrade: bool = False) -> RunCurves:
+def read_run(arm: str, seed: int, path: Path, *, grading: Grading | None = None) -> RunCurves:
     """Load the metric curves, evaluations and guard results that a run has recorded so far.
 
-    With `regrade`, the evaluations are graded again in memory.
+    With `grading`, the evaluations are graded again in memory.
     """
-    run = RescoredRun(path) if regrade else RunReader(path)
+    run = RescoredRun(path, grading) if grading else RunReader(path)
     series = {name: run.series(name) for name in METRICS if name in run.metrics.column_names}
     scored = {row["step"]: row for row in run.evaluations}
     done = [f"{action} after {row.step}" for row in GuardRecord(path).standing for action in row.actions]
@@ -150,8 +154,9 @@ def read_run(arm: str, seed: int, path: Path, *, regrade: bool = False) -> RunCu
         seconds=seconds,
         caveat=", and ".join(filter(None, [wrong_labels_caveat(run), no_gain])),
         counts_ties_as_wrong=has_earlier_tie_rule(run),
+        extractors=describe_extractors(grading.applied_to(run.config) if grading else run.config),
     )
-    return found.with_last(last)
+    return found.with_last(replace(last, questions=evaluated_questions(run, last.step)))
 
 
 Runs = Mapping[str, Sequence[RunCurves]]

@@ -26,14 +26,17 @@ from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 
 from ..analysis.charts import HEIGHT, WIDTH, Series, line_chart, number, share
-from ..analysis.evaluation import Evaluation, has_earlier_tie_rule, read_evaluation
+from ..analysis.evaluation import Evaluation, read_evaluation
+from ..analysis.grading import Grading
 from ..analysis.report.report_page import card, page, prose, section, table
 from ..analysis.rescoring import RescoredRun
+from ..analysis.run_questions import evaluated_questions
 from ..errors import ConfigError, DataError
 from ..stats import mean_interval, seed_interval
 from ..types import Role
 from ..utils.outputs import has_columns, has_text, require_replaceable
 from ..utils.storage import replacing, write_atomic
+from .arm_grading import gradings_of
 from .costs import COST_METRICS
 from .figures import ACCURACY, GREEDY, RunCurves, Runs, arm_curve, decide, gains, in_points, mean_cost_curve, read_run
 from .runner import FOLDER, ArmRun, Cell, cells_of, matrix_rows
@@ -686,11 +689,11 @@ def gather(
     """
     held: dict[str, list[RunCurves]] = {}
     missing, earlier = set(), earlier or {}
-    outdated = _scored_by_earlier_rules(runs)
+    gradings = gradings_of(runs)
     for run in runs:
-        found = _read_done(
-            experiment, run, machine, say, earlier, regrade=run.path.absolute() in outdated
-        ) or earlier.get((run.arm, run.seed))
+        found = _read_done(experiment, run, machine, say, earlier, grading=gradings.get(run.name)) or earlier.get(
+            (run.arm, run.seed)
+        )
         if found is None:
             missing.add(run.arm)
         else:
@@ -706,14 +709,6 @@ def gather(
     hours = round(sum(run.seconds for run in done) / 3600, 2)
     origin = Provenance(name, command, commits, config_hash(experiment, runs), "; ".join(machines) or machine, hours)
     return Results(experiment, held, decide(experiment.figures, held, missing), cells, origin)
-
-
-def _scored_by_earlier_rules(runs: Sequence[ArmRun]) -> set[Path]:
-    """Return the directories of the finished runs that must be graded again before a comparison with the others."""
-    readers = [RunReader(run.path) for run in runs if run.status() == "done"]
-    scored = [reader for reader in readers if reader.evaluations]
-    outdated = {reader.path for reader in scored if has_earlier_tie_rule(reader)}
-    return outdated if len(outdated) < len(scored) else set()
 
 
 def _parent_id(run: ArmRun, earlier: Stored) -> str:
@@ -737,7 +732,7 @@ def _read_done(
     say: Callable[[str], None],
     earlier: Stored,
     *,
-    regrade: bool,
+    grading: Grading | None,
 ) -> RunCurves | None:
     if run.is_model_only or run.status() != "done":
         return None
@@ -747,7 +742,7 @@ def _read_done(
     info = read_info(run.path)
     is_parent = any(arm.starts_from == run.arm for arm in experiment.arms.values())
     found = replace(
-        read_run(run.arm, run.seed, run.path, regrade=regrade),
+        read_run(run.arm, run.seed, run.path, grading=grading),
         settings=result_fields(run.config),
         commit=info.commit or "unknown",
         machine=machine,
@@ -758,18 +753,18 @@ def _read_done(
         found = replace(found, model=str(arm_dir(Path(), run.parent.arm, run.parent.seed) / "model"))
     if experiment.arms[run.arm].distill is None:
         return found
-    offline = read_offline(run.path, regrade=regrade)
+    offline = read_offline(run.path, grading=grading)
     if offline is None:
         return None
     row, evaluation = offline
     return found.ending(run.config.run.num_steps, row).with_last(evaluation)
 
 
-def read_offline(run_path: Path, *, regrade: bool) -> tuple[Row, Evaluation] | None:
+def read_offline(run_path: Path, *, grading: Grading | None) -> tuple[Row, Evaluation] | None:
     """Return the scores of the model that `quorum distill` trained for a run, or None if it is not evaluated yet."""
     measured = RunReader(run_path / FOLDER)
     if not measured.evaluations:
         return None
-    if regrade:
-        measured = RescoredRun(measured.path)
-    return measured.evaluations[0], read_evaluation(measured, 0)
+    if grading:
+        measured = RescoredRun(measured.path, grading)
+    return measured.evaluations[0], replace(read_evaluation(measured, 0), questions=evaluated_questions(measured, 0))

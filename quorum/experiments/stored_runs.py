@@ -20,6 +20,7 @@ from quorum.configs.identity import has_result_fields
 from quorum.migration import migrated_experiment_run
 from quorum.orchestration.guard.replay import replay_series
 
+from ..analysis.grading import describe_extractors
 from ..errors import DataError, first_line
 from .figures import RunCurves, Runs
 from .runner import ArmRun
@@ -30,6 +31,7 @@ NOTE = b"quorum.runs"
 _METADATA_FIELDS = (
     *("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine"),
     *("prompt_sources", "caveat", "run_id", "parent_id", "last_greedy_scores", "counts_ties_as_wrong"),
+    *("questions", "extractors"),
 )
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (name of the experiment's configuration, seed)."""
@@ -91,6 +93,8 @@ def _curves(table: pa.Table, note: dict[str, Any], run: ArmRun) -> RunCurves:
         for name, value in row.items():
             if name not in KEYS and value is not None:
                 series.setdefault(name, {})[row["step"]] = value
+    if note["extractors"] is None:
+        note = note | {"extractors": describe_extractors(run.config)}
     return RunCurves(
         series=series,
         evaluations={int(step): {"sources": sources} for step, sources in note["sources"].items()},

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from statistics import fmean
 
@@ -10,14 +10,14 @@ from quorum.configs.experiment import ExperimentConfig
 
 from ..analysis.charts import MAX_INTERVALS, interval_chart, share
 from ..stats import format_difference
-from .comparison import Comparison
+from .comparison import MIN_SEEDS, Comparison
 from .figures import ACCURACY, GREEDY, Runs, compare_final
 
 TABLE_HEAD = ("arm", "verdict", "accuracy", "this arm", "first arm", "difference in points", "95% interval", "prompts")
 NOTE = (
-    "Each arm's last weights are compared with those of the first arm, on the held-out prompts that they share. An arm "
-    "is better or worse if its whole interval is above or below zero. The verdict uses greedy accuracy if every run "
-    "has it."
+    "Each arm's last weights are compared with those of the first arm, on the held-out questions that they share. An "
+    "arm is better or worse if its whole interval is above or below zero. The verdict uses greedy accuracy if every "
+    f"run has it. With fewer than {MIN_SEEDS} seeds, it describes only these models."
 )
 _MEASURES = {"greedy": GREEDY, "sampled": ACCURACY}
 
@@ -29,19 +29,31 @@ class Verdicts:
     baseline: str
     by_arm: Mapping[str, Mapping[str, Comparison]]
     """Each other arm's comparisons by measure. The first one decides. An arm without shared prompts has none."""
+    graded_differently: Collection[str] = ()
 
     def sentences(self) -> list[str]:
         """Return the verdict on each arm in words."""
         return [self._describe(arm) for arm in self.by_arm]
 
     def _describe(self, arm: str) -> str:
+        if arm in self.graded_differently:
+            return (
+                f"{arm} cannot be compared with {self.baseline}, because they read answers differently, and their "
+                "published results hold no completions to grade again."
+            )
         if not self.by_arm[arm]:
             return f"{arm} cannot be compared with {self.baseline}, because they share no prompts with ground truth."
         measure, found = next(iter(self.by_arm[arm].items()))
-        relation = "is not clearly better or worse" if found.outcome == "undecided" else f"is {found.outcome}"
+        relation = "not clearly better or worse" if found.outcome == "undecided" else found.outcome
+        difference = f"{format_difference(found.difference)} of {measure} accuracy"
+        coverage = f"The interval covers {found.coverage(arm, self.baseline)}."
+        if found.scope == "method":
+            return f"{arm} is {relation} than {self.baseline}: {difference}. {coverage}"
+        subject = f"The model of {arm} is" if len(found.means) == 1 else f"The models of {arm} are"
+        other = "that" if len(found.baseline_means) == 1 else "those"
         return (
-            f"{arm} {relation} than {self.baseline}: {format_difference(found.difference)} of {measure} accuracy. "
-            f"The interval covers {found.coverage(arm, self.baseline)}."
+            f"{subject} {relation} than {other} of {self.baseline}: {difference}. {coverage} A verdict about the "
+            f"method needs {MIN_SEEDS} seeds on each side."
         )
 
     def rows(self) -> list[list[str]]:
@@ -50,7 +62,8 @@ class Verdicts:
         for arm, comparisons in self.by_arm.items():
             for index, (measure, found) in enumerate(comparisons.items()):
                 value, low, high = (f"{100 * one:+.1f}" for one in found.difference)
-                verdict = "" if index else found.outcome
+                scope = " (these models)" if found.scope == "models" else ""
+                verdict = "" if index else found.outcome + scope
                 means = [share(fmean(found.means)), share(fmean(found.baseline_means))]
                 rows.append([arm, verdict, measure, *means, value, f"{low} to {high}", f"{found.num_prompts:,}"])
         return rows
@@ -70,6 +83,7 @@ class Verdicts:
         deciding = {arm: next(iter(found.items())) for arm, found in self.by_arm.items() if found}
         return {
             arm: {"against": self.baseline, "measure": measure, "outcome": one.outcome, "difference": one.difference}
+            | {"scope": one.scope}
             for arm, (measure, one) in deciding.items()
         }
 
@@ -82,8 +96,9 @@ def judge_arms(experiment: ExperimentConfig, runs: Runs) -> Verdicts:
     baseline, *others = (name for name in evaluated if name in runs)
     # The main evaluation of such an experiment is greedy, so it has no sampled accuracy.
     measures = _MEASURES if experiment.evaluation.temperatures[0] else {"greedy": ACCURACY}
-    by_arm = {}
+    unequal = [arm for arm in others if len({run.extractors for run in (*runs[arm], *runs[baseline])} - {""}) > 1]
+    by_arm: dict[str, dict[str, Comparison]] = {}
     for arm in others:
         found = {measure: compare_final(runs[arm], runs[baseline], metric) for measure, metric in measures.items()}
-        by_arm[arm] = {measure: one for measure, one in found.items() if one is not None}
-    return Verdicts(baseline, by_arm)
+        by_arm[arm] = {measure: one for measure, one in found.items() if one is not None and arm not in unequal}
+    return Verdicts(baseline, by_arm, unequal)

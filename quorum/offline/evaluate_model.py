@@ -21,6 +21,8 @@ from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.ground_truth.references import load_references
+from quorum.data.sources.split_names import TRAIN
+from quorum.data.sources.splits import FOR_SCORING, describe_source
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
 from quorum.orchestration.cluster.stored_address import with_reachable_cluster
 from quorum.orchestration.config_loader import registries
@@ -34,6 +36,8 @@ from quorum.orchestration.records.group_table import closed_files, row_groups
 from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checked_run import CheckedRun, check_run
+from quorum.orchestration.setup.checks.source_advice import with_full_names
+from quorum.orchestration.setup.evaluation_data import check_splits, with_evaluated_splits
 
 from ..errors import DataError, StageError
 from ..types import Outcome, Prompt, Role
@@ -69,7 +73,22 @@ def config_for(
     if preset == DEFAULT_PRESET:
         words += overrides_of_run(model, data)
     config = load_config(preset, [*words, ONE_VIEW, *overrides], registries=registries())
+    config = _with_one_split(config, FOR_SCORING if is_evaluated else (TRAIN,))
     return with_reachable_cluster(config, overrides, preset)
+
+
+def _with_one_split(config: RunConfig, kinds: Sequence[str]) -> RunConfig:
+    """Choose the split of a command's data set. The training entry follows, because it stands for the same rows."""
+    trained = config.data.train[0]
+    if not config.evaluation.data or config.evaluation.data[0].path != trained.path:
+        return with_evaluated_splits(config, kinds)
+    if "split" in trained.model_fields_set and "split" not in config.evaluation.data[0].model_fields_set:
+        return changed(config, {"evaluation.data.0.split": trained.split})
+    config = with_evaluated_splits(config, kinds)
+    chosen = config.evaluation.data[0]
+    if "split" in chosen.model_fields_set and "split" not in trained.model_fields_set:
+        config = changed(config, {"data.train.0.split": chosen.split})
+    return changed(config, {"data.train.0.path": chosen.path})
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +188,8 @@ class EvaluationResult:
 
     There is no entry for temperature 0, for a single completion per prompt, or if the answers are free text.
     """
+    data: str = ""
+    """The words that name the evaluated data, with its split."""
 
 
 def evaluate(
@@ -207,6 +228,10 @@ def evaluate(
     config = config_for(model, data, out, preset, overrides, is_evaluated=True)
     if "on_long_prompt" not in config.data.model_fields_set:  # A score must cover all prompts.
         config = changed(config, {"data.on_long_prompt": "error"})
+    try:
+        check_splits(config, with_training=False)
+    except DataError as error:
+        raise DataError(with_full_names(str(error), changed(config, {"data.train": ()}))) from error
     section = config.evaluation
     count = num_completions or section.completions_per_prompt
     return measure(config, temperatures or (section.temperature,), count, live)
@@ -225,6 +250,7 @@ def measure(
     If `max_prompts` is given, only the first `max_prompts` prompts that have ground truth are evaluated. The other
     arguments are those of `evaluate`.
     """
+    config = with_evaluated_splits(config)
     data = ", ".join(source.path for source in config.evaluation.data)
     references = load_references(config.evaluation.data, config.voting)
     if not len(references):
@@ -239,7 +265,8 @@ def measure(
     greedy = "never" if config.evaluation.greedy == "never" else "always"
     config = changed(config, {"evaluation.temperature": max(temperatures), "evaluation.greedy": greedy})
     has_vote = num_completions > 1 and answer_kind(config.voting) is not AnswerKind.TEXT
-    result = EvaluationResult(config.run_path.absolute(), config.run.seed)
+    described = ", ".join(map(describe_source, config.evaluation.data))
+    result = EvaluationResult(config.run_path.absolute(), config.run.seed, data=described)
     with open_session(config, live) as session, ExitStack() as cleanup:
         audit = AuditProcess.start(session.path)
         cleanup.callback(audit.stop, config.deadlines.stop_seconds)

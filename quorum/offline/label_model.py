@@ -14,7 +14,6 @@ import pyarrow.parquet as pq
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
-from quorum.data.prompts.loading import PromptSet
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
 from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.log_client import RecoveredGroup
@@ -121,8 +120,6 @@ def label(
 
 def _label_all(session: ModelSession, path: Path) -> list[dict[str, Any]]:
     """Label every prompt, and return the rows. The table at `path` holds the labels so far, even after an error."""
-    prompt_set = PromptSet(session.prompts)
-    hashes = dict(zip(prompt_set.column("prompt_id"), prompt_set.column("question_hash"), strict=True))
     batches = [session.prompts[at : at + GROUPS_AT_ONCE] for at in range(0, len(session.prompts), GROUPS_AT_ONCE)]
     stored = session.log.recover(0, [Role.LABEL], 0)
     if stored:
@@ -135,8 +132,7 @@ def _label_all(session: ModelSession, path: Path) -> list[dict[str, Any]]:
         for step, prompts in enumerate(track(batches, "batches", len)):
             start = step * GROUPS_AT_ONCE
             session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
-            labeled = _label_batch(session, prompts, step, start, stored, is_closed=step in closed)
-            rows += [row | {"question_hash": hashes[row["prompt_id"]]} for row in labeled]
+            rows += _label_batch(session, prompts, step, start, stored, is_closed=step in closed)
             if len(rows) >= GROWTH_BEFORE_REWRITE * num_written:
                 write_labels(path, rows, _provenance(session.config))
                 num_written = len(rows)
@@ -180,6 +176,7 @@ def _label_batch(
                 "margin": resolution.margin,
                 "num_completions": len(group.collected_tally.answers),
                 "num_distinct_answers": len(group.collected_tally.sizes),
+                "question_hash": group.prompt.question_hash,
             }
         )
     has_new_groups = any(request.key not in stored for request in requests)

@@ -14,7 +14,7 @@ from quorum.orchestration.records.run_config import stored_config
 
 _READING = {"extractor", "equivalence", "truncated", "keep_stop_string", "columns"}
 _FORMAT = {"prompt_template", "extractor", "system_prompt", "prompt_suffix", "continue_final_message"}
-_ROWS = {"path", "size", "seed", "share", "part"}
+_ROWS = {"path", "size", "seed", "share", "part", "split"}
 
 
 def overrides_of_run(model: str, data: str) -> list[str]:

@@ -20,7 +20,9 @@ from quorum.configs.load import ONE_VIEW, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.configs.tool_sections import tool_name
+from quorum.data.exported_format import with_training_format
 from quorum.data.sources.rows import content_fingerprint, source_format
+from quorum.data.sources.splits import FOR_SCORING
 from quorum.data.sources.stored_questions import has_words_of, read_questions
 from quorum.learner.checkpoint import MANIFEST
 from quorum.migration import review_key_fields
@@ -32,6 +34,7 @@ from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.setup.evaluation_data import with_evaluated_splits
 
 from .. import __version__
 from ..analysis.evaluation import MANY_CUT_OFF
@@ -102,10 +105,11 @@ def review(
 
 def _drop_trained(items: list[Item], reader: RunReader, *, is_kept: bool) -> tuple[list[Item], list[str]]:
     """Remove the items whose prompt the run trained on, unless `is_kept` is set. Also return a note for the user."""
-    texts, trained = {item.prompt.text for item in items}, set[str]()
-    for part in reader.groups(["prompt_text"]):
-        trained |= texts.intersection(part["prompt_text"].to_pylist())
-    held_out = [item for item in items if item.prompt.text not in trained]
+    trained: set[str | None] = set()
+    wanted = {key for item in items for key in (item.prompt.text, item.question_hash) if key}
+    for part in reader.groups(["prompt_text", "question_hash"]):
+        trained |= wanted.intersection([*part["prompt_text"].to_pylist(), *part["question_hash"].to_pylist()])
+    held_out = [item for item in items if trained.isdisjoint((item.prompt.text, item.question_hash))]
     if not trained:
         return items, []
     fact = f"The run trained on {len(items) - len(held_out):,} of the {len(items):,} prompts."
@@ -128,6 +132,8 @@ class _AnswerSource:
         data = [f"evaluation.data=[{source_like(file, prompts, is_evaluated=True)}]", ONE_VIEW] if prompts else []
         self._overrides = [*data, *overrides]
         self.config = stored_config(path, self._overrides)
+        if prompts:
+            self.config = with_evaluated_splits(self.config, FOR_SCORING)
         if not self.config.evaluation.data:
             raise ConfigError(f"Run {path} has no evaluation set. Give a file of held-out prompts with --prompts FILE.")
         for need in trust.missing(trust.needs(stored, path)):
@@ -237,6 +243,7 @@ class _AnswerSource:
         cached = self._path / FOLDER / "answers" / name
         if not cached.is_file():
             config = stored_config(self._path, self._overrides, registries())
+            config = changed(config, {"evaluation.data": self.config.evaluation.data})
             self._say(f"Generating the greedy answers of the {f'model at step {step}' if step else 'base model'}.")
             with storage_errors(cached):
                 cached.parent.mkdir(parents=True, exist_ok=True)
@@ -258,7 +265,7 @@ class _AnswerSource:
         """Run one model greedily on the held-out prompts inside `folder`, and return the file of its completions."""
         from quorum.orchestration.cluster.stored_address import with_reachable_cluster
         from quorum.orchestration.driver.evaluation import Evaluator
-        from quorum.orchestration.driver.export_model import export
+        from quorum.orchestration.driver.export_model import export, training_sample
 
         from .evaluate_model import open_session
 
@@ -271,7 +278,9 @@ class _AnswerSource:
             "rollout.max_completion_tokens": config.evaluation_completion_tokens,
             "evaluation.temperature": 0.0,
         }
-        config = changed(with_reachable_cluster(config, self._overrides), settings)
+        sample = training_sample(config)
+        sources = with_training_format(config.evaluation.data, config.data, sample.shared_format if sample else None)
+        config = changed(with_reachable_cluster(config, self._overrides), settings | {"evaluation.data": sources})
         with open_session(config, live=False) as session:
             session.display.phase("generate", "greedy answers")
             Evaluator(config, session.rollout, session.log, session.prompts, branch=0).run(0, version=0)
@@ -311,6 +320,7 @@ def export_labels(opened: Review, path: str | Path) -> int:
     for item in opened.items:
         correct = [same[0].text for index, same in enumerate(item.answers) if opened.judgements.is_correct(item, index)]
         names = {"prompt_id": item.prompt.prompt_id, "data_source": item.prompt.data_source}
+        names |= {"question_hash": item.question_hash or ""}
         rows += [names | {"prompt_text": item.prompt.text, "label": label, "agreement": 1.0} for label in correct[:1]]
     if not rows:
         raise DataError("There are no labels to export, because no answer has been judged correct. Judge some first.")

@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, fields, replace
 from itertools import groupby
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -627,6 +628,7 @@ class Votes:
 
             - `num_groups` and `seconds`: the number of groups and the time spent voting.
             - `labelled` and `kept`: the fractions of groups that got a label and that stayed in the batch.
+            - `reward_mean` and `advantage_size`: a completion's mean reward, and its distance from its group's mean.
             - `abstained`: the fraction of completions without an answer.
             - `agreement` and `distinct_answers`: means over groups, as in a run's `vote/*` metrics.
             - `label_accuracy` and `reward_accuracy`: as in a run's `audit/*` metrics, or None without ground truth.
@@ -636,7 +638,12 @@ class Votes:
     def _measure_rule(self, rule: str, references: References | None, grader: Grader) -> dict[str, float | int | None]:
         sums: Counter[str] = Counter()
         for rows in self.rows(rule):
-            for row in rows.drop_columns(["completions", "answers", "representatives", "rewards"]).to_pylist():
+            for row in rows.drop_columns(["completions", "answers", "representatives"]).to_pylist():
+                if rewards := row["rewards"]:
+                    mean = fmean(rewards)
+                    sums["rewarded"] += len(rewards)
+                    sums["rewards"] += sum(rewards)
+                    sums["advantages"] += sum(abs(reward - mean) for reward in rewards)
                 sums["completions"] += len(row["cluster"])
                 sums["abstained"] += sum(number < 0 for number in row["cluster"])
                 sums["abstained"] -= row["outcomes"].count(Outcome.STOPPED)
@@ -656,6 +663,8 @@ class Votes:
             **means,
             "label_accuracy": sums["right_labels"] / sums["labels"] if sums["labels"] else None,
             "reward_accuracy": sums["right_payments"] / sums["payments"] if sums["payments"] else None,
+            "reward_mean": sums["rewards"] / sums["rewarded"] if sums["rewarded"] else None,
+            "advantage_size": sums["advantages"] / sums["rewarded"] if sums["rewarded"] else None,
             "abstained": sums["abstained"] / sums["completions"],
             "seconds": self._seconds[rule],
         }

@@ -25,6 +25,7 @@ from ..sync.messages import TransferInit as TransferInit
 from ..sync.messages import WeightManifest as WeightManifest
 from ..sync.messages import WeightReceipt as WeightReceipt
 from ..sync.messages import WeightUpdate as WeightUpdate
+from ..utils.questions import question_of
 from .cache_use import CacheUse
 
 Int32Array = NDArray[np.int32]
@@ -176,6 +177,13 @@ class Prompt:
     """Token IDs that end a completion, in addition to the model's configured EOS tokens."""
     columns: Mapping[str, Any] = field(default_factory=dict)
     """The prompt's values of the data columns that the setting `voting.columns` names, by column name."""
+    question_hash: str = ""
+    """Identifies the question, whatever its prompt format. It is empty if the prompt was not read from a data set."""
+
+    @property
+    def question(self) -> str:
+        """The key that all copies of this prompt's question share."""
+        return question_of(self.question_hash, self.text, self.prompt_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -355,6 +363,8 @@ class RolloutGroup:
     completions: tuple[Completion, ...]
     """[k] The completions, in index order."""
     attempts: int = 1
+    question_hash: str | None = None
+    """The prompt's `question_hash`, or None if it has none."""
     scores: GroupScores | None = None
     """The policy's confidence in each completion. It is set only during voting, and only if the vote rule uses it."""
     columns: Mapping[str, Any] = field(default_factory=dict)

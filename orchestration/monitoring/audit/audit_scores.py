@@ -18,8 +18,9 @@ import numpy as np
 import pyarrow as pa
 
 from quorum.data.ground_truth.references import References
-from quorum.stats import mean_interval, paired_difference, question_key
+from quorum.stats import mean_interval, paired_difference
 from quorum.types import Outcome, Role
+from quorum.utils.questions import question_of_row
 from quorum.utils.terminal import counted
 
 from ...records.group_table import read_file, row_groups
@@ -29,7 +30,7 @@ from .grader import Grader
 
 _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
-    *("outcomes", "ineligible", "rewards", "loss_weight", "prompt_text", "completions.token_ids"),
+    *("outcomes", "ineligible", "rewards", "loss_weight", "prompt_text", "question_hash", "completions.token_ids"),
 ]
 PROMPTS_PER_PART = 64
 """The prompts that `score_in_parts` grades together. A waiting evaluation is delayed by at most one part."""
@@ -128,7 +129,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
                 num_tokens=sum(len(completion["token_ids"]) for completion in token_ids[index]),
                 similarity=grader.similarity(name, accepted, [*compress(row["answers"], is_finished)]),
                 weight=1.0 if row.get("loss_weight") is None else row["loss_weight"],
-                question=question_key(row.get("prompt_text"), row["prompt_id"]),
+                question=question_of_row(row),
                 tie_accuracy=math.fsum(chance for chance, is_correct in tied if is_correct),
             )
         )

@@ -34,12 +34,11 @@ from quorum.types import Role
 from quorum.utils.storage import replacing, storage_errors
 from quorum.utils.terminal import counted
 
-from ...records.group_table import ClosedFiles, GroupFile, closed_files, count_groups
+from ...records.group_table import ClosedFiles, GroupFile, closed_files
 from ...records.jsonl import append_rows, read_rows, stream_rows
 from ...records.run_config import stored_config
 from ...records.run_reader import RunReader
 from ...records.stretches import first_graded_attempt
-from .answer_count import few_answers_notes
 from .audit_scores import (
     PromptHistory,
     PromptScore,
@@ -163,8 +162,6 @@ class Auditor:
         unusable = list(filter(references.accepted, self._grader.unusable_prompts))
         if unusable:
             result["num_unusable_references"] = len(unusable)
-        for note in few_answers_notes(self._config, len(scores), count_groups(file.path)):
-            _LOG.warning(note)
         self._write(file, scores, prompts, result)
 
     def _write(

@@ -14,14 +14,15 @@ from quorum.errors import join_names, nearest
 from quorum.learner.model.lora_lag import rounding_warning
 from quorum.utils.terminal import counted, shell_quote
 
-from ...monitoring.audit.answer_count import FEW_PROMPTS
 from ...planning.fit_suggestions import LORA_RATE
+from ...records.export_evidence import holds_out_prompts
 from ..evaluation_passes import health_notes
 from .balance_checks import balance_notes
 from .prompt_notes import instruction_notes
 
 _LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
 """Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
+FEW_PROMPTS = 20
 MIN_LORA_RATE = 1e-5
 HIGH_RATE = 0.1
 """Learning rates at or above this value are assumed to be typing mistakes."""
@@ -93,9 +94,10 @@ def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[
             f"The run trains on only {counted(num_trained, 'prompt')}, so the model may just memorize its answers. "
             "Use a few hundred prompts or more."
         )
+    kind = "held-out prompt" if holds_out_prompts(config) else "training prompt"
     if config.selects_model and num_evaluated < FEW_PROMPTS:
         notes.append(
-            f"The best model is selected on only {counted(num_evaluated, 'held-out prompt')}, so chance may decide. "
+            f"The best model is selected on only {counted(num_evaluated, kind)}, so chance may decide. "
             "Add prompts, or set evaluation.data.0.path=FILE with at least 100 prompts."
         )
     return notes

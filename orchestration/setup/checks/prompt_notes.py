@@ -49,12 +49,12 @@ def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
 
 
 def instruction_notes(config: RunConfig) -> list[str]:
-    """Warn about each evaluation set that inherits a prompt suffix or system prompt that no training source uses."""
+    """Warn if the training sources differ in their suffix or system prompt, and an evaluation set has none of them."""
     notes = []
     for name in ("prompt_suffix", "system_prompt"):
         shared = getattr(config.data, name)
         trained = [getattr(source, name) for source in config.data.train]
-        if trained and None not in trained and shared not in trained:
+        if len(set(trained)) > 1 and None not in trained and shared not in trained:
             notes += [
                 f"Every training source sets its own {name}, but the evaluation set {source.path} uses "
                 f"data.{name}={shared!r}. To prompt it as in training, set evaluation.data.{index}.{name}."

@@ -9,7 +9,7 @@ from collections import Counter
 from itertools import islice
 from statistics import fmean
 
-from quorum.configs.schema import RunConfig, doubling_steps
+from quorum.configs.schema import EvaluationSection, RunConfig
 from quorum.data.model_files import load_tokenizer
 
 from ..evaluation_passes import evaluation_passes, evaluation_sources, greedy_sampling, needs_greedy_pass
@@ -21,6 +21,10 @@ BUDGET = 1 / 4
 MIN_EVALUATIONS = 2
 MAX_EVALUATIONS = 7
 """Numbers of evaluations, including that of the base model. `scripts/replay_selection.py` compares schedules."""
+LONG_RUN_STEPS = 50
+NUM_EVEN = 10
+EVEN_BUDGET = 1 / 10
+"""A long run adds up to `NUM_EVEN` even intervals, while all its evaluations stay under this fraction of its tokens."""
 MIN_PROMPTS = 100
 """No evaluation set is reduced below this size, because a loss of 5 points would then be lost in the noise."""
 NUM_COMPLETIONS = 4
@@ -42,7 +46,8 @@ def _is_evaluated(draft: Draft) -> bool:
 def choose_evaluation_schedule(draft: Draft) -> None:
     """Choose how many prompts are evaluated and how often, within the budget if possible.
 
-    The intervals double, because a model changes most in its first steps.
+    The intervals double, because a model changes most in its first steps. A long run also gets even intervals,
+    because it can collapse at any time.
     """
     if not _is_evaluated(draft):
         return
@@ -51,7 +56,8 @@ def choose_evaluation_schedule(draft: Draft) -> None:
     num_steps = config.run.num_steps
     skip = config.evaluation.skip_prompts
     sizes = [max(1, size - skip) for size in Counter(prompts.column("data_source")).values()]
-    cost = _prompt_cost(config, fmean(map(len, islice(prompts.column("token_ids"), 1000))))
+    prompt_tokens = fmean(map(len, islice(prompts.column("token_ids"), 1000)))
+    cost = _prompt_cost(config, prompt_tokens)
     affordable = BUDGET / (1 - BUDGET) * num_steps / cost
     most = max(MIN_PROMPTS, int(affordable / MAX_EVALUATIONS / len(sizes)))
     if most < max(sizes):
@@ -63,10 +69,31 @@ def choose_evaluation_schedule(draft: Draft) -> None:
     num_prompts = sum(min(size, limit or size) for size in sizes)
     count = min(MAX_EVALUATIONS, max(MIN_EVALUATIONS, round(affordable / num_prompts)))
     first = first_evaluation(num_steps, count)
-    count = len(doubling_steps(first, num_steps - 1)) + 2
+    tokens = num_prompts * _prompt_cost(config, prompt_tokens, decode_cost=1, training_cost=0)
+    most_evaluations = EVEN_BUDGET / (1 - EVEN_BUDGET) * num_steps / tokens
+    schedule = {"evaluation.doubling_from": first}
+    if interval := even_interval(num_steps, first, most_evaluations):
+        schedule["evaluation.every_steps"] = interval
+    count = _count_evaluations(num_steps, first, interval)
     work = count * num_prompts * cost
     reason = f"{count} evaluations of {num_prompts:,} prompts take about {work / (work + num_steps):.0%} of the run"
-    draft.propose({"evaluation.doubling_from": first}, reason)
+    if draft.are_unset("evaluation.doubling_from"):
+        draft.propose(schedule, reason)
+
+
+def even_interval(num_steps: int, first: float, most_evaluations: float) -> float:
+    """Return the value of `evaluation.every_steps` that a run adds to `doubling_from=first`, or 0 for none."""
+    if num_steps < LONG_RUN_STEPS:
+        return 0
+    for count in range(NUM_EVEN, 2, -1):
+        interval = num_steps / count if num_steps % count else num_steps // count
+        if _count_evaluations(num_steps, first, interval) < most_evaluations:
+            return interval
+    return 0
+
+
+def _count_evaluations(num_steps: int, first: float, interval: float) -> int:
+    return EvaluationSection(doubling_from=first, every_steps=interval).num_scheduled(num_steps - 1) + 2
 
 
 def first_evaluation(num_steps: int, count: int) -> float:
@@ -75,14 +102,16 @@ def first_evaluation(num_steps: int, count: int) -> float:
     return first if first % 1 else int(first)
 
 
-def _prompt_cost(config: RunConfig, prompt_tokens: float) -> float:
+def _prompt_cost(
+    config: RunConfig, prompt_tokens: float, *, decode_cost: int = DECODE_COST, training_cost: int = TRAINING_COST
+) -> float:
     """Return the cost of evaluating one prompt, in training steps. A completion is assumed to use half of its limit."""
     rollout = config.rollout
     passes = [*evaluation_passes(config).sampling.values()]
     passes += [greedy_sampling(config)] if needs_greedy_pass(config, 0, 0) else []
     evaluation = sum(
-        prompt_tokens + DECODE_COST * one.num_completions * one.max_completion_tokens / 2 for one in passes
+        prompt_tokens + decode_cost * one.num_completions * one.max_completion_tokens / 2 for one in passes
     )
     generated = rollout.completions_per_prompt * rollout.max_completion_tokens / 2
-    group = prompt_tokens + DECODE_COST * generated + TRAINING_COST * (prompt_tokens + generated)
+    group = prompt_tokens + decode_cost * generated + training_cost * (prompt_tokens + generated)
     return evaluation / (rollout.prompts_per_step * group)

@@ -6,17 +6,19 @@ from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.rows import split_of
+from quorum.data.sources.stored_questions import parsed_prompts
 from quorum.errors import QuorumError
 
-MIN_HELD_OUT = 10
-"""The fewest prompts on which a run selects its model. They show a collapse, although not a small loss."""
+from ...records.export_evidence import MIN_HELD_OUT
+from ..self_reward import is_self_rewarded
+from .selection import is_control
 
 
 def with_holdout(config: RunConfig, *, assumes_data: bool = False) -> RunConfig:
     """Hold out a part of each training data set, unless the user has set `evaluation.data` or chosen a `part`.
 
-    Nothing is held out if that would give fewer than `MIN_HELD_OUT` prompts. With `assumes_data`, a data set that
-    cannot be read here counts as large enough.
+    If that would give fewer than `MIN_HELD_OUT` prompts, the run watches its training prompts instead. With
+    `assumes_data`, a data set that cannot be read here counts as large enough.
     """
     sources = config.data.train
     has_part = any("part" in source.model_fields_set for source in sources)
@@ -24,7 +26,7 @@ def with_holdout(config: RunConfig, *, assumes_data: bool = False) -> RunConfig:
         return config
     counts = [_num_held_out(source, assumes_data=assumes_data) for source in sources]
     if sum(counts) < MIN_HELD_OUT:
-        return config
+        return _watching_training_prompts(config, may_load_functions=not assumes_data)
     trained = []
     held_out = []
     for source, count in zip(sources, counts, strict=True):
@@ -32,6 +34,22 @@ def with_holdout(config: RunConfig, *, assumes_data: bool = False) -> RunConfig:
         if count:
             held_out.append(changed(source, {"part": "held_out", "share": None}))
     return changed(config, {"data.train": tuple(trained), "evaluation.data": tuple(held_out)})
+
+
+def _watching_training_prompts(config: RunConfig, *, may_load_functions: bool) -> RunConfig:
+    """Evaluate the training prompts, if the label-free signs on them can stop the run and select its model."""
+    exports_last = "export" in config.checkpoint.model_fields_set and not config.selects_model
+    if exports_last or is_control(config):
+        return config
+    try:
+        questions = {asked.question_hash for _, asked in parsed_prompts(config.data.train)}
+        has_signs = is_self_rewarded(config, may_load_functions=may_load_functions)
+    except QuorumError:  # The checks report it.
+        return config
+    if len(questions) < MIN_HELD_OUT or not has_signs:
+        return config
+    watched = tuple(changed(source, {"share": None, "split": source.split}) for source in config.data.train)
+    return changed(config, {"evaluation.data": watched})
 
 
 def _num_held_out(source: DataSource, *, assumes_data: bool) -> int:

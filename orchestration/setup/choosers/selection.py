@@ -14,11 +14,11 @@ from quorum.registry import built_in_name
 
 from ...guard.guard import HEALTH
 from ...records.choice_files import logged_choices
+from ...records.export_evidence import MIN_HELD_OUT
 from ...records.jsonl import needs_reference
 from ...records.run_config import stored_config
 from ..self_reward import is_self_rewarded
 from .draft import Draft
-from .holdout import MIN_HELD_OUT
 
 DETECTORS = ("health", "diversity", "vote_support")
 """The signs that end a run. They compare answers to the same prompts, so an unusual batch cannot trigger them."""
@@ -32,6 +32,11 @@ _WHY_ANSWERS = "only held-out answers can judge this training signal"
 _WHY_SELECT = "the last model can be worse than an earlier one or the base model"
 
 
+def is_control(config: RunConfig) -> bool:
+    """Return whether a run's rule is a control, which does not reward agreement with the pseudo-label."""
+    return built_in_name("rule", config.voting.rule.name) in CONTROL_RULES
+
+
 def choose_selection(draft: Draft) -> None:
     """Choose how the run selects its model, and whether a sign of collapse ends it."""
     config = draft.config
@@ -42,7 +47,7 @@ def choose_selection(draft: Draft) -> None:
         reason = "the other detectors assume that the model learns from its own votes"
         draft.propose({"guard.detectors": _plugins(NEUTRAL_DETECTORS)}, reason)
     rule = built_in_name("rule", config.voting.rule.name)
-    may_select = draft.survey.num_held_out >= MIN_HELD_OUT and rule not in CONTROL_RULES
+    may_select = draft.survey.num_held_out >= MIN_HELD_OUT and not is_control(config)
     is_wanted = may_select if draft.are_unset(EXPORT) else config.selects_model
     if is_wanted and _choose_metric(draft, has_signs=has_signs):
         draft.propose({EXPORT: "best"}, _WHY_SELECT)

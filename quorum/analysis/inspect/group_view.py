@@ -143,11 +143,13 @@ def group_url(role: Role, row: Mapping[str, Any], **more: int | str) -> str:
     return "group?" + urlencode({"role": role.value, "step": row["step"], "group": row["group_id"], **more})
 
 
-def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0, listed: str = "") -> str:
+def group_part(
+    index: RoleIndex, step: int, group_id: int, first: int = 0, listed: str = "", run_number: int = 0
+) -> str:
     """Render one prompt with its vote counts and one page of its completions.
 
     Identical completions are merged into one entry. `first` is the number of entries to skip before the page starts.
-    `listed` is the query of the list that led here, which the links keep.
+    `listed` is the query of the list that led here, which the links keep. `run_number` is 1 for the comparison run.
 
     Raises:
         DataError: `step` has no group with the ID `group_id`.
@@ -165,7 +167,7 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0, liste
         links.append((max(0, first - SHOWN_COMPLETIONS), "previous completions"))
     if left:
         links.append((first + SHOWN_COMPLETIONS, f"{left:,} more distinct completions"))
-    urls = {text: escape(group_url(index.role, view.row, first=at, list=listed)) for at, text in links}
+    urls = {text: escape(group_url(index.role, view.row, first=at, list=listed, run=run_number)) for at, text in links}
     pages = " ".join(f'<a href="{url}">{text}</a>' for text, url in urls.items())
     return f"<pre>{prompt}</pre><table>{lines}</table>{view.votes()}{shown}<p>{pages}</p>"
 

@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
 from quorum.configs.validation import describe
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
@@ -41,7 +41,7 @@ from quorum.voting.resolve import winning_answers
 
 from ...errors import DataError, QuorumError
 from ...types import Role
-from ..review.prompt_text import readable_prompt
+from ..run_questions import RunQuestions
 
 MAX_LABEL_CHARACTERS = 200
 """Pseudo-labels are truncated to this length in the index. A prompt's detail page shows the full label."""
@@ -67,6 +67,7 @@ _SOURCE_COLUMNS = (
         "provenance",
         "jury_provenance",
         "prompt_text",
+        "question_hash",
         "completion_tokens",
     ),
 )
@@ -84,7 +85,7 @@ SCHEMA = pa.schema(
         ("end_state", pa.string()),
         ("flipped", pa.bool_()),
         ("is_tied", pa.bool_()),
-        ("text_hash", pa.int64()),
+        ("question", pa.int64()),
     ]
 )
 """The columns of the index, which has one row per group.
@@ -92,7 +93,7 @@ SCHEMA = pa.schema(
 Evaluation groups have no stored vote result, so their agreement, margin and label are computed from their most common
 answer. So are the agreement and margin of a tied vote and of a group with a given label.
 
-`text_hash` identifies a prompt's text without the tokens of its chat template, within this process.
+`question` identifies a prompt's question within this process, in less memory than its `question_hash`.
 
 The column `flipped` says whether a prompt's label has changed since the prompt last occurred. The column is null if
 either occurrence has no label.
@@ -149,7 +150,7 @@ class RoleIndex:
         # {(step, rollback count, restart count): {group ID: whether the majority answer is correct}}. Group IDs are
         # used because one prompt can occur twice in a step. If a group was scored twice, the later result is kept.
         self._verdicts: dict[tuple[int, ...], dict[int, bool]] = {}
-        self._text_hashes: dict[int, int] = {}
+        self._questions = RunQuestions(run, role)
         self._reset()
 
     def _reset(self) -> None:
@@ -269,15 +270,8 @@ class RoleIndex:
             "label": None if label is None else label[:MAX_LABEL_CHARACTERS],
             "flipped": self._history.visit(values["prompt_id"], winners, label),
             "is_tied": is_tied,
-            "text_hash": self._text_hash(values["prompt_text"] or values["prompt_id"]),
+            "question": hash(self._questions.of(values)),
         }
-
-    def _text_hash(self, text: str) -> int:
-        """Return the hash of a prompt without its chat template, which is removed only once per distinct prompt."""
-        key = hash(text)
-        if key not in self._text_hashes:
-            self._text_hashes[key] = hash(readable_prompt(text))
-        return self._text_hashes[key]
 
     def verdict(self, row: Row) -> int:
         """Return the value in `VERDICTS` for a prompt's majority answer. `row` is the prompt's row in `self.table`."""
@@ -394,7 +388,11 @@ def _validate_steps(text: str) -> str:
     return text
 
 
-Percent = Annotated[float | None, Field(ge=0, le=100)]
+def _without_percent_sign(value: Any) -> Any:
+    return value.removesuffix("%").strip() if isinstance(value, str) else value
+
+
+Percent = Annotated[float | None, Field(ge=0, le=100), BeforeValidator(_without_percent_sign)]
 
 
 class Selection(BaseModel):
@@ -431,6 +429,8 @@ class Selection(BaseModel):
         try:
             return cls.model_validate({name: value.strip() for name, value in query.items() if value.strip()})
         except ValidationError as error:
+            if name := next((one["loc"][0] for one in error.errors() if one["loc"][0] in ("low", "high")), None):
+                raise DataError(f"Invalid agreement {query[str(name)]!r}. Give a percentage from 0 to 100.") from error
             raise DataError("; ".join(describe(error, root=None))) from error
 
     def url(self, **changes: Any) -> str:

@@ -32,9 +32,14 @@ _LIST_COLUMNS = (
     *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
     *("answers", "tokens"),
 )
-_COMPARE_COLUMNS = ("prompt", "label", "agreement", "mean tokens", "majority", "")
+_COMPARE_COLUMNS = ("prompt", "step", "label", "agreement", "mean tokens", "majority", "")
 _ALL_GROUPS_LINK = '<a href="./">All groups</a>'
 _STILL_READING = "The earlier steps are still being read. Filters and links wait for them. Reload to see label flips."
+_ROLE_NAMES = {
+    Role.TRAIN: "Training completions (train)",
+    Role.EVAL: "Sampled completions of the evaluations (eval)",
+    Role.GREEDY: "Greedy completions of the evaluations (greedy)",
+}
 _FIELD_LABELS = {
     "low": "min. agreement (%)",
     "high": "max. agreement (%)",
@@ -97,6 +102,13 @@ def _tokens(index: RoleIndex, row: Row) -> str:
 # ---- The group list
 
 
+def refused_filters_page(run: RunIndex, typed: Mapping[str, str], problem: str) -> str:
+    """Render the list's form with the values that the user typed, and the reason why they cannot be applied."""
+    role = next((role for role in run.roles if role.value == typed.get("role")), Role.TRAIN)
+    form = _filters(run, typed, run.of(role))
+    return document("Invalid filter", f'<h1>{escape(run.name)}</h1><p class="warning">{escape(problem)}</p>{form}')
+
+
 def list_page(run: RunIndex, selection: Selection) -> str:
     """Render one page of the list of a run's prompts, filtered and sorted according to `selection`."""
     newest = run.newest(selection.role) if selection == Selection(role=selection.role) else None
@@ -111,10 +123,13 @@ def list_page(run: RunIndex, selection: Selection) -> str:
     if open_steps := index.open_steps:
         step = shown_steps(open_steps[-1], index.role)
         notes += f'<p class="note">Step {step} has not finished. Reload later to see its groups.</p>'
+    shown = selection.model_dump(mode="json") | {"steps": shown_steps(selection.steps, selection.role)}
+    compare = "compare" if selection.role is Role.TRAIN else f"compare?role={selection.role.value}"
     body = (
-        f'<h1>{escape(run.name)}</h1><p class="sub" id="count">{count}</p>{notes}'
-        f'<p><a href="compare?role={selection.role.value}">Compare two steps or runs</a></p>'
-        f"{_filters(run, selection, index)}"
+        f'<h1>{escape(run.name)}</h1><p class="sub" id="role">{_ROLE_NAMES.get(selection.role, selection.role)}</p>'
+        f'<p class="sub" id="count">{count}</p>{notes}'
+        f'<p><a href="{compare}">Compare two steps or runs</a></p>'
+        f"{_filters(run, shown, index)}"
         f"{html_table(_LIST_COLUMNS, _group_rows(index, places[start : start + PAGE_SIZE], selection))}"
         f"{_pagination_links(selection.page, len(places) + bool(newest), lambda number: selection.url(page=number))}"
     )
@@ -144,22 +159,23 @@ def _group_rows(index: RoleIndex, places: np.ndarray, selection: Selection) -> I
         )
 
 
-def _filters(run: RunIndex, chosen: Selection, index: RoleIndex) -> str:
+def _filters(run: RunIndex, shown: Mapping[str, Any], index: RoleIndex) -> str:
+    """Render the list's form with the values `shown`. The browser must not restore other values after Back."""
     sources = sorted(set(index.table["data_source"].unique().to_pylist()) - {None})
     return (
-        '<form method="get" action="./">'
+        '<form method="get" action="./" autocomplete="off">'
         + FORM_MARK
-        + _select("role", [role.value for role in run.roles] or ["train"], chosen.role.value)
-        + _field("steps", 7, shown_steps(chosen.steps, chosen.role))
-        + _field("low", 4, chosen.low)
-        + _field("high", 4, chosen.high)
-        + _select("verdict", ["", *VERDICTS], chosen.verdict)
-        + _select("flipped", ["", "yes", "no"], chosen.flipped)
-        + _select("state", ["", *(state.value for state in EndState)], chosen.state)
-        + _select("source", ["", *sources], chosen.source)
-        + _field("text", 16, chosen.text)
-        + _select("sort", ORDERS, chosen.sort)
-        + _select("order", ["down", "up"], chosen.order)
+        + _select("role", [role.value for role in run.roles] or ["train"], index.role.value)
+        + _field("steps", 7, shown.get("steps"))
+        + _field("low", 4, shown.get("low"))
+        + _field("high", 4, shown.get("high"))
+        + _select("verdict", ["", *VERDICTS], shown.get("verdict", ""))
+        + _select("flipped", ["", "yes", "no"], shown.get("flipped", ""))
+        + _select("state", ["", *(state.value for state in EndState)], shown.get("state", ""))
+        + _select("source", ["", *sources], shown.get("source", ""))
+        + _field("text", 16, shown.get("text"))
+        + _select("sort", ORDERS, shown.get("sort", "step"))
+        + _select("order", ["down", "up"], shown.get("order", "down"))
         + "<button>Show</button></form>"
     )
 
@@ -193,15 +209,24 @@ def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, f
     return document(title, body)
 
 
+def other_run_page(run: RunIndex, role: Role, step: int, group_id: int, first: int) -> str:
+    """Render one prompt's completions in the comparison run. `first` is the number of distinct completions to skip."""
+    title = f"{run.name}, step {shown_steps(step, role)}, group {group_id}"
+    part = group_part(run.of(role), step, group_id, first, run_number=1)
+    return document(title, f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(title)}</h1>{part}")
+
+
 def _render_occurrences(run: RunIndex, number: int, role: Role, group: Row) -> str:
-    table = run.of(role).table
+    index = run.of(role)
+    table = index.table
     here = _group_identifier(0, role, group)
     made = ""
-    for row in table.take(np.flatnonzero(table["text_hash"].to_numpy() == group["text_hash"])).to_pylist():
+    for row in table.take(np.flatnonzero(table["question"].to_numpy() == group["question"])).to_pylist():
         if (other := _group_identifier(number, role, row)) != here:
             label = escape(row["label"] or "no label")
             step = shown_steps(row["step"], role)
             made += f"<li>{escape(run.name)}, step {step}: {label}, agreement {share(row['agreement'])} "
+            made += f"{verdict} " if (verdict := _VERDICT_HTML[index.verdict(row)]) else ""
             made += f"{_side_by_side_link(here, other)}</li>"
     return made or f"<li>{escape(run.name)}: none</li>"
 
@@ -216,7 +241,7 @@ def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
         try:
             number, role, step, group = name.split(":")
             run = runs[int(number)]
-            part = group_part(run.of(Role(role)), int(step), int(group))
+            part = group_part(run.of(Role(role)), int(step), int(group), run_number=int(number))
         except (ValueError, IndexError) as error:
             raise DataError(f"Expected a group as RUN:ROLE:STEP:GROUP, such as 0:train:3:17, got {name!r}.") from error
         sides += f"<div><h2>{escape(run.name)}, step {shown_steps(int(step), Role(role))}</h2>{part}</div>"
@@ -237,11 +262,11 @@ class _Side:
     """The side as the form shows it."""
     index: RoleIndex
     rows: dict[int, dict[str, Any]]
-    """Maps the hash of each prompt's text to its row in the index."""
+    """Maps each question to its row in the index."""
 
 
 def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
-    """Compare two runs, or two step ranges of one run, on the prompts whose text occurs in both.
+    """Compare two runs, or two step ranges of one run, on the questions that occur in both.
 
     Prompts whose label changed are listed first, followed by all others. Within each of these two parts, the prompts
     with the largest change in agreement come first.
@@ -254,7 +279,8 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
     Raises:
         ConfigError, DataError: a parameter is invalid.
     """
-    chosen = Selection.parse({name: query[name] for name in ("role", "page") if name in query})
+    given = {name: query[name] for name in ("role", "page") if name in query}
+    chosen = Selection.parse({"role": _default_role(runs).value, **given})
     named = {name: query.get(name, default) for name, default in _default_sides(runs, chosen.role).items()}
     left, right = (_side(runs, chosen.role, name) for name in named.values())
 
@@ -272,8 +298,9 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
     runs_named = "; ".join(f"{number} is {escape(run.name)}" for number, run in enumerate(runs))
     body = (
         f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>"
-        f"{_summary(left, right, both)}"
-        f'<form method="get" action="compare">{FORM_MARK}{fields}'
+        f'<p class="sub" id="role">{_ROLE_NAMES.get(chosen.role, chosen.role)}</p>{_summary(left, right, both)}'
+        f'<form method="get" action="compare" autocomplete="off">{FORM_MARK}{fields}'
+        f'<input type="hidden" name="sides_of" value="{chosen.role.value}">'
         f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
         '<p class="note">Enter each side as RUN or RUN:STEPS, such as 0, 0:7 or 0:10..20. '
         f"Run numbers: {runs_named}.</p>"
@@ -281,6 +308,12 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
         f"{_pagination_links(chosen.page, len(both), url)}"
     )
     return document("Comparison", body)
+
+
+def _default_role(runs: Sequence[RunIndex]) -> Role:
+    """Return `EVAL` if the runs have evaluations to compare, because those ask the same prompts at known steps."""
+    has_evaluations = all(Role.EVAL in run.roles for run in runs)
+    return Role.EVAL if has_evaluations and (len(runs) > 1 or len(runs[0].of(Role.EVAL).files) > 1) else Role.TRAIN
 
 
 def _default_sides(runs: Sequence[RunIndex], role: Role) -> dict[str, str]:
@@ -304,7 +337,7 @@ def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
     index, wanted = runs[int(number)].of(role), parse_steps(steps or "0..")
     numbers = index.table["step"].to_numpy()
     visits = np.flatnonzero((numbers >= wanted.start) & (numbers < wanted.stop))
-    last = dict(zip(index.table["text_hash"].take(visits).to_pylist(), visits.tolist(), strict=True))
+    last = dict(zip(index.table["question"].take(visits).to_pylist(), visits.tolist(), strict=True))
     rows = index.table.take(np.array([*last.values()], dtype=np.int64)).to_pylist()
     shown = shown_steps(steps, role)
     span = f"{'step' if shown.isdigit() else 'steps'} {shown}" if steps else "all steps"
@@ -322,15 +355,19 @@ def _summary(left: _Side, right: _Side, both: list[int]) -> str:
         verdicts = Counter(map(side.index.verdict, visits))
         mean = sum(agreements) / len(agreements) if agreements else None
         rows.append((escape(side.name), share(mean), *(share(verdicts[one] / len(both)) for one in VERDICTS.values())))
-    count = f'<p class="sub" id="count">{len(both):,} prompts in both, compared at their last occurrence</p>'
+    count = f'<p class="sub" id="count">{counted(len(both), "prompt")} in both, compared at their last occurrence</p>'
+    num_apart = sum(left.rows[prompt]["step"] != right.rows[prompt]["step"] for prompt in both)
+    if left.number != right.number and num_apart:
+        count += f'<p class="note">For {num_apart:,} of them, the two results come from different steps.</p>'
     return count + html_table(("", "mean agreement", "majority right", "majority wrong", "tie", "not audited"), rows)
 
 
-def _compare_row(left: _Side, right: _Side, text_hash: int) -> Iterable[str]:
-    before, after = left.rows[text_hash], right.rows[text_hash]
+def _compare_row(left: _Side, right: _Side, question: int) -> Iterable[str]:
+    before, after = left.rows[question], right.rows[question]
     prompt = left.index.prompts(before["step"], [before["row"]])[0]
     columns = [
         (
+            shown_steps(row["step"], index.role),
             "none" if row["label"] is None else f"<code>{escape(row['label'])}</code>",
             share(row["agreement"]),
             _tokens(index, row),

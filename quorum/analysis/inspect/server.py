@@ -21,7 +21,16 @@ from ...utils.terminal import print_escaped
 from ..report.report_page import style
 from .group_view import group_json
 from .index import RunIndex, Selection
-from .pages import STYLE_URL, compare_page, document, group_page, list_page, pair_page
+from .pages import (
+    STYLE_URL,
+    compare_page,
+    document,
+    group_page,
+    list_page,
+    other_run_page,
+    pair_page,
+    refused_filters_page,
+)
 from .step_numbers import with_stored_steps
 
 _WAIT_SECONDS = 120.0
@@ -40,7 +49,12 @@ _NO_TOKEN = (
     "This link lacks the server's token, so nothing was shown or saved. Open the whole link that the command printed. "
     "It changes at every start."
 )
+_NOT_FOUND = "<h1>Page not found</h1><p>This address names no page of this run.</p>"
 _BACK = '<p><a href="./">back</a></p>'
+
+
+class RefusedForm(Exception):  # noqa: N818
+    """Answers a request with status 400 and the page that is the exception's argument."""
 
 
 class LocalServer(ThreadingHTTPServer, ABC):
@@ -52,6 +66,8 @@ class LocalServer(ThreadingHTTPServer, ABC):
 
     daemon_threads = True
     headers = HEADERS
+    start_page = ""
+    """The relative URL that the printed link opens."""
 
     def __init__(self, port: int, handler: type[LocalHandler]) -> None:
         self.render_lock = threading.Lock()
@@ -71,13 +87,13 @@ class LocalServer(ThreadingHTTPServer, ABC):
 
     @property
     def url(self) -> str:
-        """The URL of the start page, with the token."""
+        """The root URL, with the token."""
         return f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
 
     def single_use_url(self) -> str:
         """Return a URL that redirects to the start page once. Other users can read a browser's command line."""
         code = secrets.token_hex(_TOKEN_BYTES)
-        self._unused_links[code] = f"/{self.token}/"
+        self._unused_links[code] = f"/{self.token}/{self.start_page}"
         return self.url.replace(self.token, code)
 
     def redeem(self, code: str) -> str | None:
@@ -92,7 +108,7 @@ class LocalServer(ThreadingHTTPServer, ABC):
 def serve(server: LocalServer, *, open_browser: bool) -> None:
     """Print the server's URL, and answer requests until the user presses Ctrl-C or the server shuts itself down."""
     try:
-        print_escaped(f"{server.url} (press Ctrl-C to stop)", flush=True)
+        print_escaped(f"{server.url}{server.start_page} (press Ctrl-C to stop)", flush=True)
         if open_browser:
             webbrowser.open(server.single_use_url())
         server.serve_forever(_POLL_SECONDS)
@@ -109,6 +125,7 @@ class InspectServer(LocalServer):
         paths = [Path(os.path.abspath(path)) for path in (run, against) if path is not None]
         shared = os.path.commonpath([path.parent for path in paths])
         self.runs = [RunIndex(path, str(path.relative_to(shared))) for path in paths]
+        self.start_page = "" if against is None else "compare"
         self._role_to_index: Role | None = None
         self._is_indexed = False
         super().__init__(port, LocalHandler)
@@ -133,10 +150,10 @@ class InspectServer(LocalServer):
             parts = urlsplit(target)
         except ValueError as error:
             raise DataError(f"Expected a URL path with an optional query, got {target!r}.") from error
-        query = with_stored_steps(dict(parse_qsl(parts.query, keep_blank_values=True)))
+        typed = dict(parse_qsl(parts.query, keep_blank_values=True))
         if parts.path == "/":
-            self._role_to_index = first_role = next(iter(self.runs[0].roles), Role.TRAIN)
-            return list_page(self.runs[0], Selection.parse({"role": first_role.value, **query}))
+            return self._list_page(typed)
+        query = with_stored_steps(typed)
         if parts.path == "/compare":
             return compare_page(self.runs, query)
         if parts.path == "/pair":
@@ -149,8 +166,21 @@ class InspectServer(LocalServer):
                 raise DataError("Select a group by role, step and group, as in ?role=train&step=3&group=17.") from error
             if parts.path == "/group.json":
                 return group_json(self.runs[0].of(role), step, group)
+            if query.get("run") == "1" and len(self.runs) > 1:
+                return other_run_page(self.runs[1], role, step, group, first)
             return group_page(self.runs, role, step, group, first, query.get("list", ""))
         return None
+
+    def _list_page(self, typed: dict[str, str]) -> str:
+        """Render the list of groups. An invalid value in its form gives the form again."""
+        self._role_to_index = first_role = next(iter(self.runs[0].roles), Role.TRAIN)
+        try:
+            selection = Selection.parse({"role": first_role.value, **with_stored_steps(typed)})
+        except (ConfigError, DataError) as error:
+            if "numbers" not in typed:
+                raise
+            raise RefusedForm(refused_filters_page(self.runs[0], typed, str(error))) from error
+        return list_page(self.runs[0], selection)
 
 
 class LocalHandler(BaseHTTPRequestHandler):
@@ -195,11 +225,13 @@ class LocalHandler(BaseHTTPRequestHandler):
             return 503, document("Busy", "<p>The server is still rendering another page. Reload in a moment.</p>")
         try:
             page = render()
+        except RefusedForm as page_with_form:
+            return 400, str(page_with_form)
         except (ConfigError, DataError) as error:
             return 400, document("Invalid request", f'<p class="warning">{escape(str(error))}</p>{_BACK}')
         finally:
             self.server.render_lock.release()
-        return (200, page) if page is not None else (404, document("Page not found", _BACK))
+        return (200, page) if page is not None else (404, document("Page not found", _NOT_FOUND + _BACK))
 
     def send(self, code: int, text: str, kind: str = "text/html", location: str = "") -> None:
         """Send a response with the HTTP status `code` and the media type `kind`. `location` is a redirect's target."""

@@ -17,6 +17,7 @@ from ...types import Role
 FORM_MARK = '<input type="hidden" name="numbers" value="shown">'
 """Marks a query whose steps were typed into a form."""
 _COUNTED_FROM_ONE = (Role.TRAIN, Role.TEACHER)
+_RANGE_SIGN = re.compile(r"(?<=\d) *(?:\.\.|[-\u2013]) *")
 _TYPED = re.compile(r"(\d{1,8})(\.\.(\d{1,8})?)?")
 
 
@@ -46,6 +47,8 @@ def with_stored_steps(query: Mapping[str, str]) -> dict[str, str]:
     stored = dict(query)
     if stored.pop("numbers", "") != "shown":
         return stored
+    if stored.pop("sides_of", query.get("role")) != query.get("role"):  # The steps belong to another role.
+        return {name: value for name, value in stored.items() if name not in ("a", "b")}
     offset = int(query.get("role") in _COUNTED_FROM_ONE)
     if "steps" in query:
         stored["steps"] = _stored_steps(query["steps"].strip(), offset)
@@ -58,7 +61,7 @@ def with_stored_steps(query: Mapping[str, str]) -> dict[str, str]:
 def _stored_steps(typed: str, offset: int) -> str:
     if not typed:
         return ""
-    if match := _TYPED.fullmatch(typed):
+    if match := _TYPED.fullmatch(_RANGE_SIGN.sub("..", typed)):
         first = int(match[1]) - offset
         last = int(match[3] or match[1]) - offset
         if 0 <= first <= last:

@@ -47,7 +47,7 @@ CHARACTERS_SHOWN = 1500
 NARROW_CHARACTERS = 18
 """A chart of vote counts widens its answer column if any answer has more characters than this."""
 CURVES = (
-    ("Reward and agreement", "vote reward", "vote/reward_mean"),
+    ("Reward and agreement", "reward", "vote/reward_mean"),
     ("Reward and agreement", "agreement", "vote/agreement_mean"),
     ("Reward and agreement", "majority ratio", "vote/majority_ratio_mean"),
     ("Training accuracy", "pseudo-labels", "audit/label_accuracy"),
@@ -185,7 +185,7 @@ def _tiles(view: RunView) -> str:
         n = last["macro"]["num_completions"]
         for kind, title in (("greedy", "greedy accuracy"), ("average", f"avg@{n}"), ("majority", f"maj@{n}")):
             if (name := f"eval/{kind}_accuracy") in first and name in last:
-                tiles.append(tile(f"Held-out {title}", share(last[name]), f"from {share(first[name])}"))
+                tiles.append(tile(f"{_evaluation_name(view)} {title}", share(last[name]), f"from {share(first[name])}"))
     elif view.health:
         before, after = (share(view.health[step]) for step in view.compared_steps([*view.health]))
         tiles.append(tile("Label-free estimate (eval/health)", after, f"from {before}"))
@@ -218,7 +218,7 @@ def _plots(view: RunView) -> str:
     chart = partial(line_chart, marks=view.changes)
     cards = [_evaluation_plot(view)]
     for curve in view.earlier_evaluations():
-        title = f"Held-out accuracy, as measured up to step {curve[-1]['step']}"
+        title = f"{_evaluation_name(view)} accuracy, as measured up to step {curve[-1]['step']}"
         note = "A resume then changed the held-out prompts or their sampling. Do not compare the two curves."
         cards.append(card(title, chart(_accuracy_lines(curve), shown=share), note))
     cards += [card(title, chart(_lines(view, names)), note) for title, names, note in reward_plots(view)]
@@ -281,7 +281,7 @@ def _evaluation_plot(view: RunView) -> str:
         "Bands are 95% intervals. eval/health estimates avg@n without labels. It is too high if the base "
         "model is systematically wrong."
     )
-    return card("Held-out accuracy", line_chart(lines, shown=share, marks=view.changes), note)
+    return card(f"{_evaluation_name(view)} accuracy", line_chart(lines, shown=share, marks=view.changes), note)
 
 
 STEPS_POOLED = 50
@@ -509,3 +509,7 @@ def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:
         if extractor.is_linear and isinstance(extractor.options, ChainOptions):
             return extractor.options
     return None
+
+
+def _evaluation_name(view: RunView) -> str:
+    return "Held-out" if view.prompt_kind == "held-out" else "Training prompts'"

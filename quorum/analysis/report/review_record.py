@@ -14,11 +14,18 @@ JUDGEMENTS_FILE, CONCLUSION_FILE = "review/judgements.jsonl", "review/.conclusio
 """The second file is only a cache, which every review rebuilds from the first."""
 
 
-def store_conclusion(run: Path, text: str) -> None:
-    """Store a review's conclusion. Do nothing if the run has no judgements or is read-only."""
+def store_conclusion(run: Path, text: str, count: int) -> None:
+    """Store the conclusion of a review of `count` prompts. Do nothing if the run has no judgements or is read-only."""
     with suppress(OSError, StorageError):
-        record = {"text": text, "judgements_bytes": (run / JUDGEMENTS_FILE).stat().st_size}
+        record = {"text": text, "count": count, "judgements_bytes": (run / JUDGEMENTS_FILE).stat().st_size}
         write_atomic(run / CONCLUSION_FILE, json.dumps(record) + "\n")
+
+
+def finished_count(run: Path) -> int | None:
+    """Return the number of prompts that the run's latest finished review asked for, or None if it has none."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return int(json.loads((run / CONCLUSION_FILE).read_text(encoding="utf-8"))["count"])
+    return None
 
 
 def describe_review(run: Path) -> list[str]:

@@ -16,6 +16,7 @@ from quorum.orchestration.guard.guard import health_of_run
 from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions
 from quorum.orchestration.monitoring.vote_metrics import by_cluster, majority_of
+from quorum.orchestration.records.export_evidence import holds_out_prompts
 from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE
@@ -201,6 +202,11 @@ class RunView(RunReader):
         were generated or graded in another way than the latest one are left out.
         """
         return [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
+
+    @property
+    def prompt_kind(self) -> str:
+        """The word that describes the evaluated prompts: "held-out", or "training" if the run trains on them."""
+        return "training" if self.config.evaluation.data and not holds_out_prompts(self.config) else "held-out"
 
     @cached_property
     def prompt_texts(self) -> dict[str, str]:

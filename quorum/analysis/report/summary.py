@@ -56,7 +56,7 @@ def sentences(view: RunView) -> list[str]:
         parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
     if similarities := [*view.series("eval/reference_similarity").values()]:
         change = describe_change(similarities[0], similarities[-1])
-        parts.append(f"The similarity of held-out answers to the ground truth {change}.")
+        parts.append(f"The similarity of {view.prompt_kind} answers to the ground truth {change}.")
     if labels := view.label_accuracy():
         parts.append(
             f"Pseudo-label accuracy, measured against ground truth, was {labels[0]} in the first steps and {labels[1]} "

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import NamedTuple
 
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.export_evidence import review_command
+from quorum.orchestration.records.export_evidence import holds_out_prompts, review_command
 
 from ...utils.terminal import counted, shell_quote
 from ..charts import share
@@ -66,6 +67,7 @@ class Verdict(NamedTuple):
 def verdict(view: RunView, between: Between = None) -> Verdict:
     """Judge whether training helped, from the evaluations at the steps in `between` or else the first and the last."""
     found = compare_evaluations(view, between)
+    found = found and replace(found, prompt_kind=view.prompt_kind)
     is_trained = view.config.run.mode != "rollout_only" and view.steps_done > 0
     rows, notes = ([], []) if found is None else (_table_rows(found), _comparison_notes(view, found))
     opening = [f"{NO_SIGNAL.capitalize()}.", NO_SIGNAL_ADVICE] if lacks_signal(view) else []
@@ -73,6 +75,8 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     opening = [*describe_wrong_labels(view), *opening]
     if found is not None and view.selection is not None and view.selection.step != found.last.step:
         opening.append(f"These figures describe {found.last.model_name}, which was not exported.")
+    if found is not None and found.prompt_kind == "training":
+        opening.append("The run evaluated its training prompts, so these figures may not hold for new prompts.")
     review = describe_review(view.path)
     command = ""
     if not view.evaluations:
@@ -84,7 +88,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             advice = f"To find out whether training helped, run `{command}`."
             notes += (
                 [advice]
-                if view.config.evaluation.data
+                if holds_out_prompts(view.config)
                 else [advice, "FILE must hold prompts that were not trained on."]
             )
         said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
@@ -142,7 +146,7 @@ def _describe_accuracy(found: EvaluationPair, average: Change) -> list[str]:
         for name, one in changes.items()
     ]
     if average.num_prompts < MANY_PROMPTS:
-        facts.append(f"This result rests on only {counted(average.num_prompts, 'held-out prompt')}.")
+        facts.append(f"This result rests on only {counted(average.num_prompts, f'{found.prompt_kind} prompt')}.")
     cut_off = [f"{CUT_OFF} {caveat}."] if (caveat := found.truncation_caveat()) else []
     directions = {change.direction for change in changes.values()}
     caught_up = []
@@ -175,7 +179,7 @@ def _describe_same_answer(found: EvaluationPair) -> list[str]:
     shown = answer if len(answer) <= _MAX_ANSWER_CHARACTERS else f"{answer[:_MAX_ANSWER_CHARACTERS]}..."
     said = [
         f"Warning: {found.last.model_name} gives the same answer, {shown!r}, to {share(count / len(pairs))} of the "
-        "held-out prompts.",
+        f"{found.prompt_kind} prompts.",
         f"{found.first.model_name.capitalize()} {'already ' * (earlier > NEARLY_ALL)}gave that answer to "
         f"{share(earlier)} of them.",
     ]
@@ -240,7 +244,7 @@ def _describe_changed_answers(found: EvaluationPair) -> list[str]:
     pairs = greedy or found.answer_pairs("majority")
     if not pairs:
         return []
-    changed = f"changed on {sum(old != new for old, new in pairs):,} of {len(pairs):,} held-out prompts"
+    changed = f"changed on {sum(old != new for old, new in pairs):,} of {len(pairs):,} {found.prompt_kind} prompts"
     if not greedy:
         return [f"The majority answer {changed}.", "That count includes sampling noise, for lack of greedy answers."]
     gained = sum(old is None and new is not None for old, new in pairs)
@@ -257,7 +261,7 @@ def _describe_single_evaluation(view: RunView) -> str:
     scores = ", ".join(f"{title} {share(value)}" for title, value in values.items() if value is not None)
     return (
         f"There is nothing to compare, because only the evaluation after {row['step']} steps was scored. The "
-        f"accuracy on its {row['eval/num_prompts']:,} held-out prompts was: {scores}."
+        f"accuracy on its {row['eval/num_prompts']:,} {view.prompt_kind} prompts was: {scores}."
     )
 
 
@@ -265,7 +269,7 @@ def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
     """Say which models and prompts were compared, and what may distort the comparison."""
     first, last = found.first, found.last
     count = len({last.questions.get(name, name) for name in first.sources.keys() & last.sources.keys()})
-    notes = [f"The table compares {first.model_name} with {last.model_name} on {count:,} held-out prompts."]
+    notes = [f"The table compares {first.model_name} with {last.model_name} on {count:,} {found.prompt_kind} prompts."]
     if last.num_unscored:
         notes.append(f"It omits {last.num_unscored:,} more without usable ground truth.")
     if len(set(last.sources.values())) > 1:

@@ -10,7 +10,7 @@ import hashlib
 import json
 import os
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
@@ -21,7 +21,7 @@ from quorum.data.sources.identity import extractors_by_prompt
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 
-from ...stats import question_key
+from ...utils.questions import question_of
 from ..evaluation import voted_groups
 
 BASE = 0
@@ -61,6 +61,7 @@ class Replies(NamedTuple):
     """The answer to each prompt, or None if the completion contains no answer."""
     truncated: Set[HeldOutPrompt]
     """The prompts whose completion reached the length limit."""
+    question_hashes: Mapping[HeldOutPrompt, str | None] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +77,7 @@ class Item:
     """Maps a model's training step to the index of its answer in `answers`, or to None if it gave no answer."""
     truncated: Set[int]
     """The training steps of the models whose completion reached the length limit."""
+    question_hash: str | None = None
 
     def differs(self, step: int) -> bool:
         """Return whether the model at training step `step` answers differently from the base model."""
@@ -96,14 +98,16 @@ def read_replies(path: Path) -> Replies:
     """Read the prompts and extracted answers from a Parquet file of greedy completions."""
     answers: dict[HeldOutPrompt, Reply | None] = {}
     truncated = set()
-    for row in voted_groups(path, ("prompt_text", "completions.text", "completions.token_ids")):
+    hashes = {}
+    for row in voted_groups(path, ("prompt_text", "question_hash", "completions.text", "completions.token_ids")):
         prompt, cluster = HeldOutPrompt(row["prompt_id"], row["data_source"], row["prompt_text"]), row["cluster"][0]
         answers[prompt], made = None, row["completions"][0]
+        hashes[prompt] = row["question_hash"]
         if cluster >= 0:
             answers[prompt] = Reply(row["answers"][0], row["representatives"][cluster], made["text"], made["token_ids"])
         if made["finish_reason"] == "length":
             truncated.add(prompt)
-    return Replies(answers, truncated)
+    return Replies(answers, truncated, hashes)
 
 
 def make_items(replies: Mapping[int, Replies], config: RunConfig) -> list[Item]:
@@ -116,14 +120,15 @@ def make_items(replies: Mapping[int, Replies], config: RunConfig) -> list[Item]:
         config: the run's configuration, whose equivalence decides which answers are the same.
     """
     prompts = [prompt for prompt in replies[BASE].answers if all(prompt in one.answers for one in replies.values())]
+    hashes = replies[BASE].question_hashes
     first: dict[str, HeldOutPrompt] = {}
     for prompt in sorted(prompts, key=lambda one: one.key):
-        first.setdefault(question_key(prompt.text, prompt.prompt_id), prompt)
+        first.setdefault(question_of(hashes.get(prompt), prompt.text, prompt.prompt_id), prompt)
     prompts = list(first.values())
     given = {prompt: {step: one.answers[prompt] for step, one in replies.items()} for prompt in prompts}
     equal = _equivalent_pairs(given, config)
     cut_off = {prompt: {step for step, one in replies.items() if prompt in one.truncated} for prompt in prompts}
-    return [_make_item(one, given[one], equal, cut_off[one]) for one in prompts]
+    return [replace(_make_item(one, given[one], equal, cut_off[one]), question_hash=hashes.get(one)) for one in prompts]
 
 
 def _equivalent_pairs(

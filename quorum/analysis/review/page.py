@@ -14,7 +14,7 @@ from ...errors import DataError, StorageError
 from ...utils.terminal import escape_control_characters
 from ..inspect.group_view import formula
 from ..inspect.pages import document
-from ..inspect.server import HEADERS, LocalHandler, LocalServer
+from ..inspect.server import HEADERS, LocalHandler, LocalServer, RefusedForm
 from ..report.report_page import html_table, indented_record, prose
 from .items import Item, Reply, shared_ends
 from .judgements import Mark
@@ -24,6 +24,10 @@ from .session import Review
 
 _ASSETS = {"/review.js": "text/javascript", "/review.css": "text/css"}
 _ASSET_TAGS = '<link rel="stylesheet" href="review.css"><script src="review.js" defer></script>'
+_JUDGED_ELSEWHERE = (
+    "Nothing was saved, because this prompt was judged after its page had been opened. The stored judgement is shown "
+    "below. To replace it, choose again."
+)
 _MAX_FORM_BYTES = 1 << 16
 _CLOSE_SECONDS = 1.0
 """The time that the browser gets to load the last page's style sheets before the server stops."""
@@ -56,6 +60,7 @@ class ReviewServer(LocalServer):
 
         Raises:
             DataError: the form is invalid.
+            RefusedForm: the form would replace a judgement that its page did not show.
             StorageError: the judgements could not be stored.
         """
         [action, *_], ticked = form.get("action", [""]), set(form.get("correct", []))
@@ -68,12 +73,22 @@ class ReviewServer(LocalServer):
         indices, judgements = list(range(len(item.answers))), self.review.judgements
         if action == "save" and not (ticked and ticked <= set(map(str, indices))):
             raise DataError('No answer is ticked. Go back and tick the correct answers, or choose "None is correct".')
+        judgements.refresh()
+        [shown, *_] = form.get("stored", [self._stored_marks(item)])
+        if shown != self._stored_marks(item):
+            raise RefusedForm(self._prompt_page(self.review.selected.index(item), warning=_JUDGED_ELSEWHERE))
         if action == "skip" and not judgements.has_all(item):
             # The page did not show the earlier judgements of this prompt, so skipping it must not erase them.
             indices = [index for index in indices if not judgements.find(item, index)]
         marks = (Mark(item, i, None if action == "skip" else action == "save" and str(i) in ticked) for i in indices)
         judgements.add(marks)
         return self.next_url()
+
+    def _stored_marks(self, item: Item) -> str:
+        """Return a prompt's judgements as its page shows them. A form sends them back, to reveal a change since."""
+        judgements = self.review.judgements
+        verdicts = [judgements.is_correct(item, index) for index in range(len(item.answers))]
+        return "-".join(map(str, verdicts)) if judgements.has_all(item) else "pending"
 
     def next_url(self) -> str:
         """Return the relative URL of the first pending prompt, or else of the result.
@@ -84,7 +99,7 @@ class ReviewServer(LocalServer):
         pending = self.review.pending
         return f"prompt-{self.review.selected.index(pending[0]) + 1}" if pending else "result"
 
-    def _prompt_page(self, index: int) -> str:
+    def _prompt_page(self, index: int, warning: str = "") -> str:
         review = self.review
         item, total = review.selected[index], len(review.selected)
         done, (start, end), text = total - len(review.pending), self._shared_ends, readable_prompt(item.prompt.text)
@@ -95,6 +110,7 @@ class ReviewServer(LocalServer):
             links += f'<a href="{following}" data-key="arrowright">Next <kbd>&rarr;</kbd></a>'
         form = _form(
             f'<input type="hidden" name="prompt" value="{item.key}">'
+            f'<input type="hidden" name="stored" value="{self._stored_marks(item)}">'
             f"<fieldset><legend>Tick every correct answer</legend>{self._choices(item)}</fieldset>"
             f'<p class="note" id="stored">{self._describe_stored(item)}</p>'
             '<p class="note warning" id="unsaved" hidden>Not stored yet. Save, or undo the change to leave.</p>'
@@ -103,6 +119,7 @@ class ReviewServer(LocalServer):
             '<button name="action" value="skip" data-key="s">Cannot tell <kbd>S</kbd></button>'
             f"<nav>{links}</nav></div>"
         )
+        form = f'<p class="warning">{warning}</p>{form}' if warning else form
         body = (
             f'{_ASSET_TAGS}<header><h1>Prompt {index + 1} of {total}</h1><span class="sub">{done} judged</span>'
             f'</header><progress max="{total}" value="{done}" aria-label="Judged prompts"></progress>'

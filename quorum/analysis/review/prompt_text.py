@@ -25,14 +25,18 @@ def readable_prompt(text: str) -> str:
         >>> readable_prompt("<|im_start|>user\n1+2?<|im_end|>\n<|im_start|>assistant\n")
         'User:\n1+2?'
     """
+    turns = [f"{role.capitalize()}:\n{said}" if role else said for role, said in rendered_turns(text)]
+    return "\n\n".join(turns)
+
+
+def rendered_turns(text: str) -> list[tuple[str, str]]:
+    """Split a rendered prompt into (role, text) pairs. Text outside a known chat template has the role ""."""
     if "[/INST]" in text and not _HEADER.search(text):
         for token, header in _MISTRAL.items():
             text = text.replace(token, header)
     opening, *parts = _HEADER.split(text)
     if not parts:
-        return text
-    turns = [_MARKER.sub("", opening).strip()]
-    for role, other_role, content in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
-        if said := _MARKER.sub("", content).strip():
-            turns.append(f"{(role or other_role).capitalize()}:\n{said}")
-    return "\n\n".join(filter(None, turns))
+        return [("", text)]
+    roles = [(role or other_role).lower() for role, other_role in zip(parts[::3], parts[1::3], strict=True)]
+    contents = [_MARKER.sub("", content).strip() for content in (opening, *parts[2::3])]
+    return [(role, said) for role, said in zip(["", *roles], contents, strict=True) if said]

@@ -100,7 +100,7 @@ class Review:
         result = compare(self.items, self.judgements, self._count, has_signal=self._has_signal)
         if not result.num_pending:
             basis = f"The latest review judged {result.num_selected:,} of {result.num_prompts:,} held-out prompts."
-            store_conclusion(self.path, f"{basis} {result.headline()}")
+            store_conclusion(self.path, f"{basis} {result.headline()}", self._count)
         return result
 
     def recommendation(self, result: ReviewResult) -> str:

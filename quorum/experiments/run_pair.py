@@ -1,0 +1,79 @@
+"""Compares the models of two finished runs, for `quorum report A B`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from quorum.orchestration.config_loader import registries
+from quorum.orchestration.records.export_evidence import holds_out_prompts
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_reader import RunReader
+
+from ..analysis.evaluation import Measure, model_name, read_evaluation
+from ..analysis.rescoring import RescoredRun, grading_for
+from ..analysis.run_questions import evaluated_questions
+from ..errors import ConfigError, DataError
+from ..utils.terminal import format_table
+from .comparison import RunScores, compare_runs
+from .verdicts import TABLE_HEAD, Verdicts
+
+_MEASURES: Mapping[str, Measure] = {"greedy": "greedy", "sampled": "average"}
+_SAMPLING = {"temperature", "top_p", "top_k", "min_p"}
+
+
+def compare_two_runs(paths: Mapping[str, Path]) -> str:
+    """Return the verdict on the second run's exported model against the first's. `paths` holds both runs by name.
+
+    Raises:
+        ConfigError: Both names are the same, or grading needs plug-ins that the user has not approved.
+        DataError: A run is unfinished or has no evaluation, or its ground truth cannot be read.
+    """
+    if len(paths) < 2:
+        raise ConfigError(f"Cannot compare {next(iter(paths))} with itself. Name two different runs.")
+    runs = {name: RunReader(path) for name, path in paths.items()}
+    steps = {name: _compared_step(name, run) for name, run in runs.items()}
+    notes = [_describe_side(name, run, steps[name]) for name, run in runs.items()]
+    if grading := grading_for(list(runs.values())):
+        for path in paths.values():
+            stored_config(path, (), registries())  # Grading runs the plug-ins, which need the user's approval.
+        runs = {name: RescoredRun(path, grading, [steps[name]]) for name, path in paths.items()}
+        notes.append("The runs were graded differently, so their stored completions were graded again in one way.")
+    first, second = (run.config for run in runs.values())
+    if first.evaluation_completion_tokens != second.evaluation_completion_tokens:
+        limits = f"{first.evaluation_completion_tokens:,} and {second.evaluation_completion_tokens:,}"
+        notes.append(f"Warning: the evaluations had different limits, of {limits} tokens per completion.")
+    is_sampled_alike = first.evaluation.model_dump(include=_SAMPLING) == second.evaluation.model_dump(include=_SAMPLING)
+    titles = list(_MEASURES) if is_sampled_alike and first.evaluation.temperature else ["greedy"]
+    baseline, other = runs
+    scores = {name: _scores(run, steps[name]) for name, run in runs.items()}
+    found = {title: compare_runs([scores[other][title]], [scores[baseline][title]]) for title in titles}
+    verdicts = Verdicts(baseline, {other: {title: one for title, one in found.items() if one is not None}})
+    head = ("run", *TABLE_HEAD[1:3], other, baseline, *TABLE_HEAD[5:])
+    table = [format_table([head, *rows], of_numbers=True)] if (rows := verdicts.rows()) else []
+    return "\n".join([*verdicts.sentences(), "", *table, *notes])
+
+
+def _compared_step(name: str, run: RunReader) -> int:
+    """Return the step of the model that a run has selected, or else of its last evaluation."""
+    if run.info.get("state") not in ("done", "stopped"):
+        raise DataError(f"Run {name} has not finished, so it has no model to compare. Resume it, or wait for its end.")
+    if not run.evaluation_files:
+        raise DataError(f"Run {name} has no evaluation to compare. Score its model with `quorum eval` instead.")
+    if run.config.run.mode != "train" or not run.steps_done:
+        return min(run.evaluation_files)
+    return max(run.evaluation_files) if run.selection is None else run.selection.step
+
+
+def _describe_side(name: str, run: RunReader, step: int) -> str:
+    if not run.steps_done:
+        return f"{name} stands for {run.config.model.path}."
+    sentence = f"{name} stands for {model_name(step)}."
+    if not holds_out_prompts(run.config):
+        return f"{sentence} It was evaluated on its training prompts."
+    return f"{sentence} It was selected on these prompts, which favors it." if run.selection and step else sentence
+
+
+def _scores(run: RunReader, step: int) -> dict[str, RunScores]:
+    evaluation, questions = read_evaluation(run, step), evaluated_questions(run, step)
+    return {title: RunScores(evaluation.values[one], evaluation.sources, questions) for title, one in _MEASURES.items()}
