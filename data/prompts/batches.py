@@ -13,6 +13,7 @@ import pyarrow as pa
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
 from quorum.types import Int32Array
+from quorum.utils.questions import hash_question
 
 from ..sources.choices import CHOICE_COLUMNS
 from ..sources.columns import MISSING, PICTURE_COLUMNS, Row, data_source_name, fold, lookup
@@ -95,6 +96,7 @@ class BatchRenderer:
     """The data columns to store with the prompts."""
     unused_columns: Sequence[str]
     """Columns, such as `choices`, that cause a warning if their content is not in the prompt."""
+    asks_in_system_turn: bool = False
 
     def __call__(self, rows: Sequence[Row]) -> tuple[pa.RecordBatch, Findings]:
         """Render and tokenize `rows`. Raises DataError if a row is invalid."""
@@ -140,7 +142,8 @@ class BatchRenderer:
         included |= set(map(fold, question.withheld))  # These columns get a separate note.
         is_bare = not question.columns and Remark.CARRIES_TEMPLATE not in text.remarks
         found = self.renderer.format_of(asked, row.where, is_bare=is_bare)
-        return _View(text, asked.question_hash, included, found)
+        question_hash = hash_question(asked.question_texts(with_system=self.asks_in_system_turn))
+        return _View(text, question_hash, included, found)
 
     def _with_tools(self, asked: ParsedPrompt, row: Row, findings: Findings) -> ParsedPrompt:
         """Add the row's tool definitions, or else the run's, to a prompt."""

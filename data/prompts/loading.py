@@ -8,7 +8,7 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ from ..sources.holdout import MAX_QUESTIONS
 from ..sources.identity import resolved, row_ids, source_identities
 from ..sources.questions import whole_question_columns
 from ..sources.reasoning_gym_source import wrong_answer_notes
-from ..sources.rows import columns_of, estimate_rows, read_rows, with_prompt_column
+from ..sources.rows import asks_in_system_turn, columns_of, estimate_rows, read_rows, with_prompt_column
 from ..sources.tools import Tools
 from ..sources.unused_columns import (
     other_column_notes,
@@ -91,10 +91,11 @@ class PromptSet:
         return zip(self.column("prompt_id"), self.column("data_source"), strict=True)
 
     def count_shared(self, other: PromptSet) -> int:
-        """Count the prompts of `other` whose question this set also has."""
-        questions = list(other.column("question_hash"))
-        shared = set(questions).intersection(self.column("question_hash"))
-        return sum(question in shared for question in questions if question)
+        """Count the prompts of `other` whose question or rendered text this set also has."""
+        pairs = list(zip(other.column("question_hash"), other.column("text"), strict=True))
+        questions = {question for question, _ in pairs if question}.intersection(self.column("question_hash"))
+        texts = {text for _, text in pairs}.intersection(self.column("text"))
+        return sum(question in questions or text in texts for question, text in pairs)
 
     @property
     def longest(self) -> int:
@@ -222,6 +223,7 @@ class _Loader:
             render = BatchRenderer(
                 source, identity, self._section, renderer, self._limit, extractor, self._tools, columns, unused
             )
+            render = replace(render, asks_in_system_turn=asks_in_system_turn(source))
             may_repeat = source.columns.id is not None or identities.count(identity) > 1
             wanted = whole_question_columns(source, [*columns_to_read(source, columns), *unused])
             num_rows = MAX_QUESTIONS if source.part == "held_out" else source.size or estimate_rows(source)

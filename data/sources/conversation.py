@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from quorum.errors import DataError
 from quorum.types import Message
-from quorum.utils.questions import hash_question
 
 _KEYS = (("role", "content"), ("from", "value"))
 """Pairs of (key for the role, key for the text) in a chat turn. The second pair is ShareGPT's format."""
@@ -90,14 +89,11 @@ class ParsedPrompt(NamedTuple):
         turns, system = self.messages or (Message(role="user", content=self.text or ""),), self.system or system
         return (Message(role="system", content=system), *turns) if system and turns[0].role != "system" else turns
 
-    def question_texts(self) -> list[str]:
-        """Return the texts that make up the question: those of all turns but the system turn, if there are others."""
+    def question_texts(self, *, with_system: bool = False) -> list[str]:
+        """Return the texts that make up the question. The system turn counts only `with_system`, or if it is alone."""
         turns = self.turns()
-        return [turn.content for turn in turns if turn.role != "system"] or [turn.content for turn in turns]
-
-    @property
-    def question_hash(self) -> str:
-        return hash_question(self.question_texts())
+        asking = [turn for turn in turns if with_system or turn.role != "system"]
+        return [turn.content for turn in asking or turns]
 
 
 def is_conversation(value: Any) -> bool:

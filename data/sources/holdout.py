@@ -18,7 +18,7 @@ from quorum.errors import DataError, StorageError
 from quorum.host.caches import cache_folders
 from quorum.migration import RULES
 from quorum.types import prompt_id_of
-from quorum.utils.questions import normalized_question
+from quorum.utils.questions import hash_question, normalized_question
 from quorum.utils.storage import write_atomic
 
 from .columns import Row, row_key
@@ -44,8 +44,10 @@ class Split:
     """Whether each row is on the line of the same number, so that the other lines need not be parsed."""
 
 
-def find_split(source: DataSource, rows: Iterable[Row]) -> Split:
+def find_split(source: DataSource, rows: Iterable[Row], *, with_system: bool = False) -> Split:
     """Hold out the questions that a run has fixed for this source, or else those with the smallest seeded hashes.
+
+    `with_system` says that the system turns belong to the questions.
 
     Raises:
         DataError: A prompt is invalid, all rows have the same question, or the run's held-out rows are gone.
@@ -56,7 +58,7 @@ def find_split(source: DataSource, rows: Iterable[Row]) -> Split:
     is_by_line = True
     path = Path(source.path)
     for number, row in enumerate(rows, start=1):
-        hashes.append(_rank_question(source, row))
+        hashes.append(_rank_question(source, row, with_system))
         keys.append(row_key(row, keyed))
         is_by_line = is_by_line and row.where == f"{path} line {number}"
     chosen = _fixed_rows(source, keys) if source.held_out.prompt_ids else _seeded_rows(source, hashes)
@@ -120,9 +122,9 @@ def write_split(path: Path, split: Split) -> None:
         write_atomic(path, TypeAdapter(Split).dump_json(split).decode())
 
 
-def _rank_question(source: DataSource, row: Row) -> bytes:
+def _rank_question(source: DataSource, row: Row, with_system: bool) -> bytes:
     """Return a key that identifies a row's question, and that sorts the questions in a seeded random order."""
-    asked = read_whole_question(row, source).asked
-    letters = normalized_question(asked.question_texts()).replace(" ", "")
+    texts = read_whole_question(row, source).asked.question_texts(with_system=with_system)
+    letters = normalized_question(texts).replace(" ", "")
     rank = hashlib.blake2b(ascii((source.seed, letters)).encode()).digest()[:8]
-    return rank + asked.question_hash.encode()
+    return rank + hash_question(texts).encode()

@@ -23,6 +23,7 @@ from quorum.configs.sections import changed
 from quorum.configs.trust import check_name, is_hub_name
 from quorum.errors import DataError, nearest, one_line
 from quorum.utils.progress import Task
+from quorum.utils.questions import hash_question
 
 from ..prepare.catalog import CATALOG
 from ..prepare.hints import how_to_make
@@ -43,7 +44,7 @@ from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path
 from .hub_datasets import load_hub_dataset
 from .json_files import json_rows, json_splits, load_json
 from .prompt_template import check_template, template_fields
-from .questions import part_cells, whole_question_columns
+from .questions import part_cells, read_whole_question, whole_question_columns
 from .reasoning_gym_source import PREFIX, generate_rows, has_wrong_answer
 from .split_names import TRAIN, files_by_split
 
@@ -146,7 +147,7 @@ def split_of(source: DataSource) -> Split:
         return stored
     rows = READERS[source_format(source)](source, whole_question_columns(with_key_column(named)))
     with Task(estimate_rows(source), "rows read to hold out prompts") as task:
-        split = find_split(named, task.counting(rows))
+        split = find_split(named, task.counting(rows), with_system=asks_in_system_turn(named))
     if path:
         write_split(path, split)
     return split
@@ -209,6 +210,24 @@ def with_prompt_column(given: DataSource) -> DataSource:
         rows = list(read_rows(first_rows_of(source), whole_question_columns(source)))
         check_template(source, rows, has_choices=any(find_choices(part_cells(row, source)) for row in rows))
     return source
+
+
+def asks_in_system_turn(source: DataSource) -> bool:
+    """Return whether a data set's system turns belong to its questions, because they vary more than the other turns.
+
+    An example is a passage in each system turn, followed by "Summarize it." `source` must name its prompt column.
+    """
+    if source_format(source) == "reasoning_gym":
+        return False
+    systems, others = set[str](), set[str]()
+    for row in read_rows(first_rows_of(source), whole_question_columns(source)):
+        asked = read_whole_question(row, source).asked
+        first = asked.turns()[0]
+        if first.role != "system":
+            return False
+        systems.add(first.content)
+        others.add(hash_question(asked.question_texts()))
+    return len(systems) > len(others)
 
 
 def arrow_schema(source: DataSource) -> Any:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from quorum.configs.schema import DataSource
+from quorum.utils.questions import hash_question
 
 from .columns import Row, detect_prompt_column
 from .conversation import ParsedPrompt
 from .identity import resolved, row_ids, source_identities
 from .questions import read_own_question, read_whole_question, whole_question_columns
-from .rows import columns_of, read_rows
+from .rows import asks_in_system_turn, columns_of, read_rows
 
 _ESCAPE = re.compile(r"\\+[bfnrt]")
 r"""Matches the start of a LaTeX command such as `\neq`, which JSON may have read as a control character."""
@@ -29,14 +30,32 @@ def read_questions(sources: Sequence[DataSource], *, is_whole: bool = False) -> 
 
 def parsed_prompts(sources: Sequence[DataSource]) -> Iterator[tuple[str, ParsedPrompt]]:
     """Yield each prompt's ID with its turns as the data has them. Nothing is rendered."""
-    for source, identity in zip(sources, source_identities(sources), strict=True):
-        yield from source_prompts(source, identity)
+    for pair in zip(sources, source_identities(sources), strict=True):
+        for prompt_id, place in _prompt_rows(*pair):
+            yield prompt_id, read_whole_question(*place).asked
 
 
-def source_prompts(source: DataSource, identity: str) -> Iterator[tuple[str, ParsedPrompt]]:
-    """Yield the `parsed_prompts` of one source. `identity` is its name in prompt IDs."""
+def question_texts(source: DataSource, identity: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield each prompt's ID with the texts that make up its question. `identity` is the source's name in the IDs."""
+    with_system = asks_in_system_turn(detect_prompt_column(source, columns_of(source)))
     for prompt_id, place in _prompt_rows(source, identity):
-        yield prompt_id, read_whole_question(*place).asked
+        yield prompt_id, read_whole_question(*place).asked.question_texts(with_system=with_system)
+
+
+def question_hashes(sources: Sequence[DataSource], suffixes: Collection[str] = ()) -> list[dict[str, str]]:
+    """Return, for each source, the question hash of each prompt ID.
+
+    A row that already ends with one of the prompt `suffixes` asks the same question as a row without it.
+    """
+
+    def hashed(texts: list[str]) -> str:
+        last = texts[-1].rstrip()
+        for suffix in suffixes:
+            last = last.removesuffix(suffix.strip()).rstrip()
+        return hash_question([*texts[:-1], last])
+
+    pairs = zip(sources, source_identities(sources), strict=True)
+    return [{prompt_id: hashed(texts) for prompt_id, texts in question_texts(*pair)} for pair in pairs]
 
 
 def _prompt_rows(given: DataSource, identity: str) -> Iterator[tuple[str, tuple[Row, DataSource, str]]]:

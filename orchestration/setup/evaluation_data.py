@@ -9,9 +9,8 @@ from pathlib import Path
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed, without_settings
-from quorum.data.sources.identity import source_identities
 from quorum.data.sources.splits import FOR_SELECTION, refuse_mixed_splits, with_evaluated_split
-from quorum.data.sources.stored_questions import parsed_prompts, source_prompts
+from quorum.data.sources.stored_questions import question_hashes
 from quorum.errors import DataError
 
 from ..records.split_record import held_out_parts
@@ -69,10 +68,10 @@ def without_evaluated_questions(config: RunConfig) -> RunConfig:
     is_one_divided_set = len(train) == len(evaluated) == len(held_out_parts(config, train[0])) == 1
     if config.run.mode != "train" or not evaluated or is_one_divided_set:
         return config
+    suffixes = [config.data.prompt_suffix, *(source.prompt_suffix or "" for source in (*train, *evaluated))]
     try:
-        asked = [{one.question_hash for _, one in parsed_prompts([source])} for source in evaluated]
-        pairs = zip(train, source_identities(train), strict=True)
-        questions = [{key: one.question_hash for key, one in source_prompts(*pair)} for pair in pairs]
+        asked = [set(own.values()) for own in question_hashes(evaluated, suffixes)]
+        questions = question_hashes(train, suffixes)
     except DataError:  # The checks report unreadable data.
         return config
     trained = {question for own in questions for question in own.values()}

@@ -8,8 +8,9 @@ from functools import cached_property
 from pathlib import Path
 
 from quorum.configs.schema import DataSection, DataSource, RunConfig
+from quorum.data.sources.identity import source_identities
 from quorum.data.sources.rows import source_format
-from quorum.data.sources.stored_questions import has_words_of, parsed_prompts
+from quorum.data.sources.stored_questions import has_words_of, question_texts
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import RunReader
@@ -72,7 +73,8 @@ class RunQuestions:
     def _texts_in_data(self) -> dict[str, list[str]]:
         with suppress(QuorumError):  # A run can be read without its data.
             if all(source_format(source) != "hub" for source in self._sources):
-                return {prompt_id: asked.question_texts() for prompt_id, asked in parsed_prompts(self._sources)}
+                pairs = zip(self._sources, source_identities(self._sources), strict=True)
+                return {prompt_id: texts for pair in pairs for prompt_id, texts in question_texts(*pair)}
         return {}
 
 

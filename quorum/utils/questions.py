@@ -1,7 +1,8 @@
 """Defines when two prompts ask the same question.
 
 A question is the text of a prompt's turns as the data has them. The system turn, the prompt suffix, the prefill, the
-tools and the chat template are its format, and no part of it. Case and spacing do not matter either.
+tools and the chat template are its format, and no part of it. Case and spacing do not matter either. Only in a data
+set whose system turns vary more than its other turns do they belong to the question (`asks_in_system_turn`).
 """
 
 from __future__ import annotations

@@ -51,7 +51,8 @@ def make_run(path: Path, references: Sequence[str | None] = ("7", "8", "9"), **c
 def other_training_file(path: Path) -> dict[str, Any]:
     """Return a `data` section for `make_run` with which the evaluation file counts as held out. The rows are equal."""
     link = path.parent / "training" / "sums.jsonl"
-    link.parent.mkdir(parents=True)
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.unlink(missing_ok=True)
     link.symlink_to(path.parent / "sums.jsonl")
     return {"train": [{"path": str(link)}]}
 

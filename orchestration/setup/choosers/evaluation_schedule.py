@@ -24,7 +24,7 @@ MAX_EVALUATIONS = 7
 LONG_RUN_STEPS = 50
 NUM_EVEN = 10
 EVEN_BUDGET = 1 / 10
-"""A long run adds up to `NUM_EVEN` even intervals, while all its evaluations stay under this fraction of its tokens."""
+"""A long run adds up to `NUM_EVEN` even intervals, while all its evaluations stay under this fraction of its work."""
 MIN_PROMPTS = 100
 """No evaluation set is reduced below this size, because a loss of 5 points would then be lost in the noise."""
 NUM_COMPLETIONS = 4
@@ -69,8 +69,7 @@ def choose_evaluation_schedule(draft: Draft) -> None:
     num_prompts = sum(min(size, limit or size) for size in sizes)
     count = min(MAX_EVALUATIONS, max(MIN_EVALUATIONS, round(affordable / num_prompts)))
     first = first_evaluation(num_steps, count)
-    tokens = num_prompts * _prompt_cost(config, prompt_tokens, decode_cost=1, training_cost=0)
-    most_evaluations = EVEN_BUDGET / (1 - EVEN_BUDGET) * num_steps / tokens
+    most_evaluations = EVEN_BUDGET / (1 - EVEN_BUDGET) * num_steps / (num_prompts * cost)
     schedule = {"evaluation.doubling_from": first}
     if interval := even_interval(num_steps, first, most_evaluations):
         schedule["evaluation.every_steps"] = interval
@@ -102,16 +101,14 @@ def first_evaluation(num_steps: int, count: int) -> float:
     return first if first % 1 else int(first)
 
 
-def _prompt_cost(
-    config: RunConfig, prompt_tokens: float, *, decode_cost: int = DECODE_COST, training_cost: int = TRAINING_COST
-) -> float:
+def _prompt_cost(config: RunConfig, prompt_tokens: float) -> float:
     """Return the cost of evaluating one prompt, in training steps. A completion is assumed to use half of its limit."""
     rollout = config.rollout
     passes = [*evaluation_passes(config).sampling.values()]
     passes += [greedy_sampling(config)] if needs_greedy_pass(config, 0, 0) else []
     evaluation = sum(
-        prompt_tokens + decode_cost * one.num_completions * one.max_completion_tokens / 2 for one in passes
+        prompt_tokens + DECODE_COST * one.num_completions * one.max_completion_tokens / 2 for one in passes
     )
     generated = rollout.completions_per_prompt * rollout.max_completion_tokens / 2
-    group = prompt_tokens + decode_cost * generated + training_cost * (prompt_tokens + generated)
+    group = prompt_tokens + DECODE_COST * generated + TRAINING_COST * (prompt_tokens + generated)
     return evaluation / (rollout.prompts_per_step * group)

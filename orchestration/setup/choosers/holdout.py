@@ -6,7 +6,7 @@ from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.rows import split_of
-from quorum.data.sources.stored_questions import parsed_prompts
+from quorum.data.sources.stored_questions import question_hashes
 from quorum.errors import QuorumError
 
 from ...records.export_evidence import MIN_HELD_OUT
@@ -42,7 +42,7 @@ def _watching_training_prompts(config: RunConfig, *, may_load_functions: bool) -
     if exports_last or is_control(config):
         return config
     try:
-        questions = {asked.question_hash for _, asked in parsed_prompts(config.data.train)}
+        questions = {question for own in question_hashes(config.data.train) for question in own.values()}
         has_signs = is_self_rewarded(config, may_load_functions=may_load_functions)
     except QuorumError:  # The checks report it.
         return config

@@ -53,7 +53,9 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(SimulatedRank, "load", noting_load)
     monkeypatch.setattr(SimulatedRank, "export", noting_export)
 
-    def run(policy, *overrides, truth=None, name="run", stop_at=None, limit=32, limits=None):
+    def run(policy, *overrides, truth=None, name="run", stop_at=None, limit=32, limits=None, size=None):
+        """With `size`, train on that many prompts, and leave the evaluation data and schedule to the defaults."""
+
         def complete(engine, request, index, version):
             if limits is not None:
                 limits.add((request.key.role, request.sampling.max_completion_tokens))
@@ -67,14 +69,15 @@ def run(tmp_path, monkeypatch):
 
         monkeypatch.setattr(SimulatedEngine, "_create_completion", complete)
         for file, first in (("eval", 0), ("train", NUM_PROMPTS)):
-            numbers = range(first, first + NUM_PROMPTS)
+            numbers = range(first, first + (size or NUM_PROMPTS))
             rows = [{"prompt": f"Is {n} odd?"} | ({"answer": str(truth(n))} if truth else {}) for n in numbers]
             (tmp_path / f"{file}.jsonl").write_text("\n".join(map(json.dumps, rows)))
         words = [f"run.dir={tmp_path / name}", f"model.path={tmp_path}/model", "run.num_steps=4"]
-        words += [f"data.train.0.path={tmp_path}/train.jsonl", f"evaluation.data.0.path={tmp_path}/eval.jsonl"]
+        words += [f"data.train.0.path={tmp_path}/train.jsonl"]
+        words += [] if size else [f"evaluation.data.0.path={tmp_path}/eval.jsonl", "evaluation.every_steps=1"]
         words += ["rollout.prompts_per_step=2", "rollout.completions_per_prompt=4"]
         words += [f"rollout.max_completion_tokens={limit}"] if limit else []
-        words += ["evaluation.every_steps=1", "checkpoint.keep=1", "learner.skip.zero_gradient=false"]
+        words += ["checkpoint.keep=1", "learner.skip.zero_gradient=false"]
         words += ["voting.equivalence=exact", "report.tensorboard=false", f"report.audit={truth is not None}"]
         with node_of(SMALL, "h100", 1).running():
             return train("auto", [*words, *overrides], live=False, resume=True, callbacks=[stop])
@@ -209,3 +212,24 @@ def test_the_pilot_lowers_the_limit_once_whenever_the_run_is_stopped(run):
     assert resumed == {(Role.TRAIN, 1024), (Role.EVAL, 3072), (Role.GREEDY, 3072)}
     assert first == {(Role.PILOT, 2), (Role.PILOT, 3072), *resumed}
     assert RunReader(result.path).selection.candidates == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.slow
+def test_a_run_on_sixty_prompts_exports_a_model_from_before_its_collapse(run):
+    def policy(number, index, version):
+        return improves_then_collapses(number, index, 2 if version >= 10 else min(version, 1))
+
+    options = ["run.num_steps=25", "rollout.prompts_per_step=32", "learner.updates_per_step=1"]
+    result = run(policy, *options, size=60, truth=lambda number: number % 2)
+    assert 0 < RunReader(result.path).selection.step < 10 and result.num_steps < 25
+    assert "unverified" in summary(result) and "evaluated its training prompts" in summary(result)
+
+
+@pytest.mark.slow
+def test_a_run_that_improves_until_step_170_of_200_exports_a_late_model(run):
+    def policy(number, index, version):
+        is_wrong = index == 3 and number * 37 % 170 >= version
+        return rf"\boxed{{{(number + is_wrong) % 2 if version < 170 else 0}}}"
+
+    result = run(policy, "run.num_steps=200", "rollout.prompts_per_step=32", "learner.updates_per_step=1", size=250)
+    assert 140 <= RunReader(result.path).selection.step < 170

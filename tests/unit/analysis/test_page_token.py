@@ -74,5 +74,5 @@ def test_link_on_the_command_line_of_the_browser_works_only_once(
 
     monkeypatch.setattr("webbrowser.open", browse)
     serve(server, open_browser=True)
-    assert answers == [(303, f"/{server.token}/"), (403, None)]
-    assert capsys.readouterr().out.startswith(f"{server.url} ")
+    assert answers == [(303, f"/{server.token}/{server.start_page}"), (403, None)]
+    assert capsys.readouterr().out.startswith(f"{server.url}{server.start_page} ")

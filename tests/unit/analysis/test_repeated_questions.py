@@ -17,7 +17,7 @@ from quorum.orchestration.records.jsonl import append_rows
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.stats import mean_interval, paired_difference
 from quorum.types import Role
-from tests.support.run_builder import audit, close_step, group_on, make_run, make_tally, prompt_id
+from tests.support.run_builder import audit, close_step, group_on, make_run, make_tally, other_training_file, prompt_id
 
 QUESTIONS = 30
 
@@ -25,7 +25,9 @@ QUESTIONS = 30
 def greedy_run(folder, copies):
     """Store a run whose model answers 6 questions correctly before training, and 7 after it."""
     evaluation = {"data": [{"path": str(folder / "sums.jsonl")}], "temperature": 0}
-    config = make_run(folder / "run", ["7"] * QUESTIONS * copies, evaluation=evaluation)
+    config = make_run(
+        folder / "run", ["7"] * QUESTIONS * copies, evaluation=evaluation, data=other_training_file(folder / "run")
+    )
     close_step(config.run_path, config, 3, {0: ["7", "7"]}, Role.TRAIN)
     for step, num_right in ((0, 6), (4, 7)):
         groups, records = [], []

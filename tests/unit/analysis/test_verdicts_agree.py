@@ -29,14 +29,14 @@ from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.orchestration.records.rollbacks import Rollbacks
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
-from tests.support.run_builder import audit, close_step, evaluate, make_run
+from tests.support.run_builder import audit, close_step, evaluate, make_run, other_training_file
 
 SIZE = 20
 
 
 def trained(path: Path, greedy: dict[int, str], grad_norm: float = 1.0) -> RunConfig:
     """Create a run of four steps. `greedy` has one letter of ANSWERS for each prompt of each evaluation."""
-    config, writer = make_run(path, ["7"] * (SIZE + 1)), MetricsWriter(path)
+    config, writer = make_run(path, ["7"] * (SIZE + 1), data=other_training_file(path)), MetricsWriter(path)
     (path / "run.json").write_text(json.dumps({"state": "done", "readers": 5}))
     for step in range(5):
         if step in greedy:

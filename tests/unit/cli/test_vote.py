@@ -54,9 +54,31 @@ def test_output_compares_the_metrics_of_three_rules(finished: Path, capsys: pyte
     assert "3 prompts have a ground-truth answer" in text
     header = ["groups", "labelled", "kept", "agreement", "label acc.", "reward acc.", "abstained", "answers", "seconds"]
     assert [re.search(rf"^rule .*{re.escape(title)}", text, re.MULTILINE) is not None for title in header] == [True] * 9
-    assert cells(text, RULES[0]) == ["3", "66.7%", "66.7%", "0.417", "50.0%", "62.5%", "8.3%", "2.00"]
-    assert cells(text, RULES[1]) == ["3", "33.3%", "33.3%", "0.417", "100.0%", "100.0%", "8.3%", "2.00"]
-    assert cells(text, RULES[2]) == ["3", "66.7%", "100.0%", "0.583", "50.0%", "58.3%", "8.3%", "2.00"]
+    assert cells(text, RULES[0]) == ["3", "66.7%", "66.7%", "0.417", "0.625", "0.438", "50.0%", "62.5%", "8.3%", "2.00"]
+    assert cells(text, RULES[1]) == [
+        "3",
+        "33.3%",
+        "33.3%",
+        "0.417",
+        "0.750",
+        "0.375",
+        "100.0%",
+        "100.0%",
+        "8.3%",
+        "2.00",
+    ]
+    assert cells(text, RULES[2]) == [
+        "3",
+        "66.7%",
+        "100.0%",
+        "0.583",
+        "SOFT1",
+        "SOFT2",
+        "50.0%",
+        "58.3%",
+        "8.3%",
+        "2.00",
+    ]
     fields = result(text)
     assert (fields["bench"], fields["num_groups"], fields["num_references"]) == ("vote", 3, 3)
     assert list(fields["rules"]) == RULES
@@ -75,7 +97,7 @@ def test_missing_ground_truth_hides_accuracies_but_does_not_change_votes(
     assert re.search(r"ground-truth answers could not be loaded: .*sums\.jsonl", text)
     for rule in RULES:
         before, after = cells(with_references, rule), cells(text, rule)
-        assert after[4:6] == ["-", "-"] and after[:4] + after[6:] == before[:4] + before[6:]
+        assert after[6:8] == ["-", "-"] and after[:6] + after[8:] == before[:6] + before[8:]
     assert result(text)["rules"]["majority"]["label_accuracy"] is None
     votes = pq.read_table(tmp_path / "with.parquet")
     assert votes.equals(pq.read_table(tmp_path / "without.parquet"))

@@ -110,9 +110,9 @@ def comparison(**correct: list[int]) -> ControlsResult:
 @pytest.mark.parametrize(
     ("vote", "format_only", "verdict", "said"),
     [
-        ([88, 90], [70, 72], "helped", "the vote helped"),
+        ([88, 90], [70, 72], "helped", "Verdict: these models beat the base model's greedy decoding and both"),
         ([88, 90], [87, 89], "undecided", "did not clearly beat the format-only control."),
-        ([35, 37], [70, 72], "harmed", "training did harm"),
+        ([35, 37], [70, 72], "harmed", "these models did worse than the base model"),
         ([35, 55], [70, 72], "undecided", "The intervals cover the prompts and the seeds."),
         ([60, 100], [50, 50], "undecided", "changed greedy accuracy by -7.0 to +33.0 points"),
     ],
@@ -137,12 +137,19 @@ def stored_runs(folder: Path, last: dict[str, str], **settings: object) -> tuple
     return runs[0].config, runs
 
 
+@pytest.mark.parametrize(("num_seeds", "scope"), [(1, "models"), (2, "models"), (3, "method")])
+def test_only_three_seeds_give_a_verdict_about_the_vote(num_seeds: int, scope: str) -> None:
+    counts = {"base": 67, "vote": 90, "format_only": 70, "random": 50}
+    found = comparison(**{arm: [count] * num_seeds for arm, count in counts.items()})
+    assert found.figures()["scope"] == scope and ("the vote helped" in found.text()) == (scope == "method")
+
+
 def test_first_and_last_evaluations_are_compared(tmp_path: Path) -> None:
     config, runs = stored_runs(tmp_path, {"vote": "2", "format-only": "1", "random": "3"})
     found = compare(config, runs, required_references(config))
     assert found.figures()["models"]["base"] == {"greedy": [0.5], "sampled": [0.25], "answered": [0.5]}
     assert found.figures()["over_format_only"]["by_seed"] == [-0.5]
-    assert "guard stopped vote seed 0" in found.text() and "from one seed" in found.text()
+    assert "guard stopped vote seed 0" in found.text() and "Verdict: this model showed" in found.text()
     without_samples = {arm: {0: replace(seeds[0], is_greedy=True)} for arm, seeds in found.scores.items()}
     assert "sampled" not in replace(found, scores=without_samples).text()
 

@@ -31,7 +31,7 @@ NO_LINEAGE = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
             {"settings": {"voting.equivalence.name": "exact_1"}},
             {"settings": {"voting.equivalence.name": "exact"}}
             | NO_LINEAGE
-            | {"counts_ties_as_wrong": True, "last_greedy_scores": {}},
+            | {"counts_ties_as_wrong": True, "last_greedy_scores": {}, "questions": {}, "extractors": None},
         ),
         (migration.migrated_choice, {"reason": "a worker failed"}, {"reason": "a worker failed", "kind": "fallback"}),
         (migration.migrated_choice, {"reason": "it fits"}, {"reason": "it fits", "kind": "planned"}),

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pyarrow.parquet as pq
 import pytest
 
+from quorum.analysis import run_questions
 from quorum.analysis.inspect import index as indexes
 from quorum.analysis.inspect.index import RoleIndex, RunIndex, Selection
 from quorum.orchestration.records.group_table import read_groups
@@ -68,7 +69,8 @@ def test_indexing_in_parts_lists_the_files_once(run: Path, monkeypatch: pytest.M
     listing.assert_called_once()
 
 
-def test_chat_template_is_removed_once_per_distinct_prompt(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    removing = spy_on("readable_prompt", monkeypatch)
+def test_question_is_derived_once_per_distinct_prompt(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    removing = Mock(wraps=run_questions.hash_question)
+    monkeypatch.setattr(run_questions, "hash_question", removing)
     RunIndex(run).of(Role.TRAIN)
-    assert sorted(call.args[0] for call in removing.call_args_list) == ["question 0?", "question 1?", "question 2?"]
+    assert sorted(call.args[0][0] for call in removing.call_args_list) == ["question 0?", "question 1?", "question 2?"]

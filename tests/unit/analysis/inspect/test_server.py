@@ -225,9 +225,12 @@ def test_forms_take_run_numbers_and_inclusive_ranges_and_quote_what_was_typed(se
     assert ask(server, "/compare?role=train&a=0&b=1&numbers=shown") == ask(server, "/compare?a=0:&b=1:")
     both = ask(server, "/?role=train&steps=1..2&numbers=shown")[1]
     assert "4 of 4 groups" in both and 'value="1..2"' in both
-    for typed in ("1-3", "0", "3..2"):
-        code, text = ask(server, f"/?role=train&steps={typed}&numbers=shown")
-        assert code == 400 and f"Invalid steps '{typed}'" in unescape(text)
+    for typed in ("1 to 3", "0", "3..2"):
+        code, text = ask(server, f"/?role=train&steps={typed.replace(' ', '+')}&text=kept&numbers=shown")
+        assert code == 400 and f"Invalid steps '{typed}'" in unescape(text) and 'value="kept"' in text
+    assert ask(server, "/?role=train&steps=1-2&numbers=shown")[1] == both
+    assert ask(server, "/?role=train&low=50%25&numbers=shown") == ask(server, "/?role=train&low=50&numbers=shown")
+    assert "Invalid agreement 'half'" in unescape(ask(server, "/?role=train&low=half&numbers=shown")[1])
 
 
 def test_group_page_keeps_the_filter_of_its_list(server: InspectServer) -> None:
@@ -246,7 +249,7 @@ def test_runs_are_compared_on_prompts_with_the_same_text(tmp_path: Path) -> None
         GroupLogWriter(str(path), 0).close_step(0, 0, Role.EVAL, records, *groups)
     with InspectServer(*paths) as made:
         text = made.answer("/compare?role=eval")
-        assert "1 prompts in both" in text and "a=0%3Aeval%3A0%3A0&amp;b=1%3Aeval%3A0%3A2" in text
+        assert "1 prompt in both" in text and "a=0%3Aeval%3A0%3A0&amp;b=1%3Aeval%3A0%3A2" in text
         assert "0 is left/run; 1 is right/run" in text
         assert "right/run: none" in made.answer("/group?role=eval&step=0&group=1")
 
@@ -274,3 +277,19 @@ def test_first_page_of_a_long_run_reads_only_its_newest_steps(tmp_path: Path, mo
         for _ in range(5):
             made.service_actions()
         assert "10 of 10 groups in 5 steps" in made.answer("/")
+
+
+def test_comparison_starts_with_the_evaluations_and_names_its_role_and_steps(tmp_path: Path) -> None:
+    paths = [tmp_path / name / "run" for name in ("left", "right")]
+    for path, last in zip(paths, (4, 6), strict=True):
+        config = make_run(path)
+        close_step(path, config, 0, {0: ["7", "7"]}, Role.TRAIN)
+        for step in (0, last):
+            close_step(path, config, step, {1: ["8", "8"]}, Role.EVAL)
+    with InspectServer(*paths) as both, InspectServer(paths[0]) as one:
+        text = both.answer(f"/{both.start_page}")
+        assert "(eval)" in text and "4 &rarr; 6" in text and "For 1 of them, the two results come from" in text
+        assert 'autocomplete="off"' in text and 'autocomplete="off"' in both.answer("/")
+        assert "right/run, step 6" in both.answer("/group?role=eval&step=6&group=1&run=1")
+        assert "0 &rarr; 4" in one.answer("/compare") and 'href="compare"' in one.answer("/")
+        assert "(train)" in one.answer("/compare?numbers=shown&a=0:0&b=0:4&role=train&sides_of=eval")

@@ -22,7 +22,7 @@ from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.types import Role
 from tests.support.builders import make_prompt
-from tests.support.run_builder import audit, close_step, make_run
+from tests.support.run_builder import audit, close_step, make_run, other_training_file
 
 ROOT = Path(__file__).parents[4]
 
@@ -60,7 +60,7 @@ def checked(path: Path) -> str:
 
 
 def trained_run(path: Path, *, num_steps: int = 4, with_evaluation: bool = True) -> None:
-    config = make_run(path)
+    config = make_run(path, data=other_training_file(path))
     writer = MetricsWriter(path)
     for step in range(num_steps):
         close_step(path, config, step, {0: ["7", "7", "3", None], 1: ["1", "8", "1", "1"]}, Role.TRAIN)

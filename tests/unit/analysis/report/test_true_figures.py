@@ -36,8 +36,9 @@ def finished(path: Path, labels: str = "77", truth: str | None = "7", **settings
     (path / "run.json").write_text(json.dumps({"state": "done"}))
     close_step(path, config, 0, {index: [label] * 2 for index, label in enumerate(labels)}, Role.TRAIN)
     if config.evaluation.data:
-        evaluate(config, 0, ["RRww", "RRww"], "Rw")
-        evaluate(config, 1, ["RRRR", "wwww"], "Rw")
+        num_pairs = len(labels) // 2
+        evaluate(config, 0, ["RRww"] * len(labels), "Rw" * num_pairs)
+        evaluate(config, 1, ["RRRR", "wwww"] * num_pairs, "Rw" * num_pairs)
     audit(path, config)
     return path
 
@@ -87,7 +88,7 @@ def test_mostly_wrong_labels_come_first(tmp_path: Path, labels: str, rule: str, 
     ],
 )
 def test_every_summary_names_the_export_and_whether_it_is_verified(tmp_path, truth, settings, selected, holds) -> None:
-    path = finished(tmp_path / "run", truth=truth, data=other_training_file(tmp_path / "run"), **settings)
+    path = finished(tmp_path / "run", "7" * 10, truth=truth, data=other_training_file(tmp_path / "run"), **settings)
     if selected is not None:
         write_selection(path, Selection(step=selected, basis="eval/health", candidates=[0, 1], ruled_out={}))
     page = write_report(path).read_text()

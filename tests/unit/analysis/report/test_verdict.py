@@ -23,14 +23,14 @@ from quorum.orchestration.records.evaluation_identity import record_evaluation_s
 from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.types import Role
 from tests.support.builders import make_prompt
-from tests.support.run_builder import ANSWERS, close_step, evaluate, make_run
+from tests.support.run_builder import ANSWERS, close_step, evaluate, make_run, other_training_file
 
 NUM_PROMPTS = 40
 
 
 def new_run(path: Path, references: Sequence[str | None] = ("7",) * NUM_PROMPTS, **changes) -> RunConfig:
     """Create a run that has finished its four training steps and has no evaluations yet."""
-    config = make_run(path / "run", references, **changes)
+    config = make_run(path / "run", references, **{"data": other_training_file(path / "run")} | changes)
     close_step(config.run_path, config, 3, {0: ["7", "7"]}, Role.TRAIN)
     return config
 

@@ -85,7 +85,7 @@ def test_summary_repeats_the_conclusion_until_judgements_change(tmp_path: Path) 
     headline = opened.compare().headline()
     assert f"review judged 12 of 12 held-out prompts. {headline}" in " ".join(story(opened.path).split())
     opened.judge_with_grader(lambda solution_str: {"score": RIGHT not in solution_str, "length": 9})
-    assert "This run has judgements from a review" in story(opened.path)
+    assert "This run has judgements from a review" in " ".join(story(opened.path).split())
     assert opened.compare().final.verdict == "worse"
 
 
@@ -94,3 +94,27 @@ def test_interrupted_review_prints_no_interim_result(tmp_path: Path, monkeypatch
     review_command(str(greedy_run(tmp_path, changes(gained=2))))
     result = json.loads(capsys.readouterr().out.splitlines()[-1].removeprefix("RESULT "))
     assert result["verdict"] is None and result["num_pending"] == 2 and not {"change", "comparisons"} & result.keys()
+
+
+def test_a_second_tab_cannot_replace_a_judgement_that_it_has_not_shown(tmp_path: Path) -> None:
+    opened = quorum.review(greedy_run(tmp_path, changes(gained=2)))
+    item = opened.selected[0]
+    with serving(opened) as server:
+        assert 'name="stored" value="pending"' in request(server, "/prompt-1")[1]
+        form = {"prompt": item.key, "stored": "pending"}
+        assert request(server, "/", form | {"action": "save", "correct": 0})[0] == 303
+        code, page = request(server, "/", form | {"action": "skip"})
+        assert code == 400 and "Nothing was saved" in page and opened.judgements.is_correct(item, 0)
+        assert 'name="stored" value="True-False"' in page
+        assert request(server, "/", form | {"action": "skip", "stored": "True-False"})[0] == 303
+        assert opened.judgements.is_correct(item, 0) is None
+
+
+def test_page_alone_reopens_the_finished_review(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = str(greedy_run(tmp_path, changes(gained=12)))
+    review_command(run, count=3, references=True)
+    served = []
+    monkeypatch.setattr("quorum.analysis.inspect.server.serve", lambda server, **_: served.append(server))
+    review_command(run, page=True)
+    with served[0] as server:
+        assert len(server.review.selected) == 3 and server.next_url() == "result"

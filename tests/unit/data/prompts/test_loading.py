@@ -133,7 +133,7 @@ def test_missing_file_error_suggests_the_closest_name(tmp_path):
     assert "did you mean" in (message := refusal(source(tmp_path / "trian.jsonl"))) and "train.jsonl" in message
     assert "does not exist either" in refusal(source(tmp_path / "no" / "train.jsonl"))
     assert "no file matches" in refusal(source(tmp_path / "*.parquet"))
-    assert "use a glob" in refusal(source(tmp_path))
+    assert refusal(source(tmp_path)).endswith(f"such as {tmp_path}/train.jsonl")
 
 
 @pytest.mark.parametrize("write", [write_jsonl, write_parquet])

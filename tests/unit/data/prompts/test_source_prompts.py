@@ -349,7 +349,7 @@ def test_shared_questions_are_counted_under_other_instructions(tmp_path):
     for row, count in [
         ({"prompt": "A?"}, 1),
         ({"prompt": [{"role": "user", "content": "B?"}]}, 1),
-        ({"prompt": "C?", "system_prompt": "Context 2"}, 0),
+        ({"prompt": "C?", "system_prompt": "Context 2"}, 1),
         ({"prompt": "D?"}, 1),  # Only the rendered texts are equal.
         ({"prompt": "E?"}, 0),
     ]:

@@ -141,7 +141,7 @@ def test_columns_of_a_table_are_those_of_its_prompts(tmp_path, tokenizer):
     plain = type(made)(tuple(made.prompts))
     for one in (made, plain):
         assert list(one.identities()) == [(prompt.prompt_id, "a") for prompt in made.prompts]
-        assert one.texts_among([made.prompts[3].text, "no"]) == {made.prompts[3].text}
+        assert one.count_shared(made) == 9
         assert one.longest == max(len(prompt.token_ids) for prompt in made.prompts) and not one.is_paired
     assert made.prompts[-1].text == made.prompts[8].text and len(made.prompts[2:5]) == 3
     with pytest.raises(IndexError):

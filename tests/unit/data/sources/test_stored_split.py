@@ -28,7 +28,9 @@ def divisions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[DataSourc
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(rows, "MIN_STORED_BYTES", 0)
     divided = []
-    monkeypatch.setattr(rows, "find_split", lambda source, read: divided.append(source) or find_split(source, read))
+    monkeypatch.setattr(
+        rows, "find_split", lambda source, read, **how: divided.append(source) or find_split(source, read, **how)
+    )
     return divided
 
 

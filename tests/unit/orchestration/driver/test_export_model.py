@@ -38,11 +38,11 @@ def test_export_without_the_base_model_is_refused(tmp_path: Path, monkeypatch: p
 )
 def test_card_says_which_model_it_holds_and_whether_it_is_verified(tmp_path, truth, grad_norm, selected, is_trained):
     path = tmp_path / "run"
-    config = make_run(path, [truth], model={"path": str(MODEL)}, data=other_training_file(path))
+    config = make_run(path, [truth] * 10, model={"path": str(MODEL)}, data=other_training_file(path))
     close_step(path, config, 0, {0: ["7", "7"]}, Role.TRAIN)
     MetricsWriter(path).log(0, 0, 0, {"learn/num_updates": 1.0, "learn/grad_norm": grad_norm})
     for step in (0, 1):
-        evaluate(config, step, ["RR"], "R")
+        evaluate(config, step, ["RR"] * 10, "R" * 10)
     learner = SimpleNamespace(export=lambda folder: shutil.copytree(MODEL, folder))
     export_model.write_model(
         learner, path, config, 1 if selected is None else selected, is_selected=selected is not None

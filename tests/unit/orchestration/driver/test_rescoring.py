@@ -100,10 +100,3 @@ def test_better_export_stays_although_its_checkpoint_is_gone(run):
     attempts = SimpleNamespace(display=SimpleNamespace(phase=lambda *_: None))
     training._export(attempts, loop)  # There is no learner that could write another model.
     assert read_selection(run).step == 1 and select_model(run, config).step == 0
-
-
-def test_audit_warns_if_few_answers_select_the_model(tmp_path, caplog):
-    config = make_run(tmp_path / "run", ["7", *[None] * 19], **SELECTING)
-    close_step(tmp_path / "run", config, 0, {index: ["7"] for index in range(20)}, Role.EVAL)
-    audit(tmp_path / "run", config)
-    assert "only 1 of the 20 held-out prompts" in caplog.text

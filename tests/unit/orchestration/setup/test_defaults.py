@@ -73,7 +73,8 @@ def test_recommended_presets_add_nothing(resolved, preset):
     ("rows", "overrides"),
     [
         (1, []),
-        (94, []),
+        (9, []),
+        (94, ["checkpoint.export=last"]),
         (300, ["evaluation.data=[]"]),
         (300, ["data.train.0.part=all"]),
         (300, ["run.mode=rollout_only"]),
@@ -137,7 +138,7 @@ def test_label_table_is_self_reward_only_if_the_base_model_made_it(resolved, tmp
 
 @pytest.mark.parametrize(("labels", "metric"), [("vote", "eval/health"), ("ground_truth", None)])
 def test_answers_of_trained_prompts_never_select(resolved, tmp_path, labels, metric):
-    overlapping = write_prompts(tmp_path / "test.jsonl", range(299, 340))
+    overlapping = write_prompts(tmp_path / "test.jsonl", range(270, 311))
     assert protection(resolved(f"evaluation.data.0.path={overlapping}", f"voting.labels={labels}"))[0] == metric
 
 
@@ -175,9 +176,9 @@ def test_no_run_evaluates_more_than_seven_times(resolved, num_steps):
     assert 2 <= len({0, *doubling_steps(first, num_steps), num_steps}) <= 7
 
 
-def test_users_interval_replaces_the_doubling_schedule(resolved):
-    evaluation = resolved("evaluation.every_steps=10", "evaluation.doubling_from=1").evaluation
-    assert evaluation.num_scheduled(100) == 10
+def test_users_interval_replaces_the_automatic_schedule(resolved):
+    assert resolved("evaluation.every_steps=10").evaluation.num_scheduled(100) == 10
+    assert resolved("evaluation.every_steps=10", "evaluation.doubling_from=5").evaluation.num_scheduled(100) == 11
     assert resolved("evaluation.every_steps=0").evaluation.num_scheduled(100) == 0
 
 
@@ -221,3 +222,16 @@ def test_conflict_is_refused_if_the_user_has_ruled_out_its_fix():
 def test_dithering_yields_to_a_layout_that_would_export_its_offsets(resolved):
     layout = ["learner.zero_stage=1", "rollout.dtype=float32"]
     assert not resolved(*layout, has_bfloat16=True).learner.dither
+
+
+def test_small_run_watches_its_training_prompts(resolved):
+    config = resolved(rows=94)
+    assert [one.path for one in config.evaluation.data] == [one.path for one in config.data.train]
+    assert config.data.train[0].part == "all" and protection(config) == ("eval/health", ("stop",), DETECTORS)
+    assert resolved("voting.labels=ground_truth", rows=94).evaluation.data == ()
+
+
+@pytest.mark.parametrize(("num_steps", "batch", "interval"), [(1000, 64, 100), (25, 64, 0), (200, 1, 0)])
+def test_long_run_adds_even_intervals_that_it_can_afford(resolved, num_steps, batch, interval):
+    evaluation = resolved(f"run.num_steps={num_steps}", f"rollout.prompts_per_step={batch}").evaluation
+    assert evaluation.every_steps == interval and evaluation.doubling_from

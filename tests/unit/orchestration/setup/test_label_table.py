@@ -15,6 +15,7 @@ from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import DataError
+from quorum.migration import earlier_question_hash
 from quorum.offline.label_model import write_labels
 from quorum.orchestration.setup.inputs import load_base_agreements, load_training_prompts
 from quorum.orchestration.setup.label_table import match_rows
@@ -102,3 +103,13 @@ def test_table_of_the_first_release_follows_the_questions_stored_beside_it(tmp_p
     shifted = [replace(prompts.prompts[0], prompt_id=one, text=texts[other]) for one, other in pairwise(ids)]
     assert match_rows("labels/labels.parquet", PromptSet(shifted), config) == dict(pairwise(ids))
     assert len(ids) == 12
+
+
+def test_table_with_the_hashes_of_an_earlier_release_follows_its_questions() -> None:
+    hashes = [earlier_question_hash([("user", f"Double {number}.")]) for number in NUMBERS]
+    rows = [
+        {"prompt_id": f"row {number}", "label": str(number), "agreement": number / 100, "question_hash": question_hash}
+        for number, question_hash in zip(NUMBERS, hashes, strict=True)
+    ]
+    write_labels(Path("labels.parquet"), rows, {})
+    assert labels_of([44, 55, 11], OTHER_SUFFIX) == [44, None, 11]

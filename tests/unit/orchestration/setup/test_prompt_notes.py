@@ -58,9 +58,10 @@ def test_suffix_of_the_preset_srt_never_adds_a_second_format_silently(tmp_path: 
 
 
 def test_setting_notes_cover_source_suffixes_and_skip_an_absent_learner() -> None:
-    spacing, evaluation = setting_notes(load_run_config("demo", ["data.train.0.prompt_suffix=Think."]), 600)
+    [spacing] = setting_notes(load_run_config("demo", ["data.train.0.prompt_suffix=Think."]), 600)
     assert spacing.startswith("data.train.0.prompt_suffix does not begin with a space")
-    assert "set evaluation.data.0.prompt_suffix" in evaluation
+    differing = "data.train=[{path: a.jsonl, prompt_suffix: ' A'}, {path: b.jsonl, prompt_suffix: ' B'}]"
+    assert "set evaluation.data.0.prompt_suffix" in setting_notes(load_run_config("demo", [differing]), 600)[0]
     assert setting_notes(load_run_config("demo", ["run.mode=rollout_only", "learner.learning_rate=1"]), 600) == []
 
 
