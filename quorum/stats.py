@@ -193,8 +193,8 @@ def difference_over_seeds(
 
     `scores` and `baseline` have one row per run and one column per prompt. The variance between runs is added to that
     of the paired difference over prompts. The noise of single answers is part of both, and counts once. The interval
-    is a t-interval with Satterthwaite's degrees of freedom. Two sides with equally many runs pool their variances. A side
-    with one run adds no variation between seeds.
+    is a t-interval with Satterthwaite's degrees of freedom. If both sides have equally many runs, it takes the harmonic
+    mean of those and the pooled ones. A side with one run adds no variation between seeds.
     """
     sides = [np.array(scores, dtype=float), np.array(baseline, dtype=float)]
     paired = paired_difference(sides[0].mean(axis=0).tolist(), sides[1].mean(axis=0).tolist(), sources, questions)
@@ -207,8 +207,10 @@ def difference_over_seeds(
     of_seeds = max(0.0, sum(variances) - noise)
     of_prompts = ((paired.high - paired.low) / (2 * _Z_95)) ** 2
     uncertainty = sum(one**2 / (len(side) - 1) for one, side in zip(variances, repeated, strict=True))
-    if len(sides[0]) == len(sides[1]):  # Equal arms vary equally, and a balanced t-test tolerates unequal variances.
-        uncertainty = sum(variances) ** 2 / (2 * len(sides[0]) - 2)
+    if len(sides[0]) == len(sides[1]):
+        # With few runs, chance alone makes the two variances differ, which costs Satterthwaite's estimate its power.
+        pooled = sum(variances) ** 2 / (2 * len(sides[0]) - 2)
+        uncertainty = (uncertainty + pooled) / 2
     quantile = t_quantile(max(1.0, (of_prompts + of_seeds) ** 2 / uncertainty))
     low = paired.value - quantile * math.sqrt(((paired.value - paired.low) / _Z_95) ** 2 + of_seeds)
     high = paired.value + quantile * math.sqrt(((paired.high - paired.value) / _Z_95) ** 2 + of_seeds)
