@@ -280,7 +280,8 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
         ConfigError, DataError: a parameter is invalid.
     """
     given = {name: query[name] for name in ("role", "page") if name in query}
-    chosen = Selection.parse({"role": _default_role(runs).value, **given})
+    role = Role.TRAIN if query.keys() & {"a", "b"} else _default_role(runs)
+    chosen = Selection.parse({"role": role.value, **given})
     named = {name: query.get(name, default) for name, default in _default_sides(runs, chosen.role).items()}
     left, right = (_side(runs, chosen.role, name) for name in named.values())
 

@@ -163,5 +163,5 @@ def test_dry_run_names_the_labels_and_warns_of_few_answers_records_and_a_long_wa
     train("auto", [*words_for("base"), *words, f"learner.warmup_steps={10 + is_faulty}"], dry_run=True)
     text = capsys.readouterr().out + caplog.text
     assert "on ground-truth answers" in text and "10 updates at" in text and "secret" not in text
-    for warning in ("only 2 of the 30 held-out", "record with the fields solution_text,", "the run's 10 updates"):
+    for warning in ("With fewer than 10 answers", "record with the fields solution_text,", "the run's 10 updates"):
         assert (warning in text) == is_faulty

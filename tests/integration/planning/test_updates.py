@@ -7,7 +7,7 @@ import pytest
 
 from quorum.cli.plan import plan
 from quorum.cli.train import train
-from quorum.configs.schema import EvaluationSection
+from quorum.configs.schema import EvaluationSection, doubling_steps
 from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.updates import updates_advice
 from quorum.orchestration.setup.resolve import resolve
@@ -31,7 +31,7 @@ def totals(config):
     return {
         "updates": steps * config.learner.updates_per_step,
         "prompts": steps * config.rollout.prompts_per_step,
-        "evaluations": config.evaluation.num_scheduled(steps - 1),
+        "doubling evaluations": len(doubling_steps(config.evaluation.doubling_from, steps - 1)),
         "checkpoints": (steps - 1) // config.checkpoint.every_steps,
     }
 

@@ -43,7 +43,7 @@ def test_completions_per_prompt_by_both_names(monkeypatch: pytest.MonkeyPatch, o
 
     def evaluate(*_: str, num_completions: int, **__: object) -> SimpleNamespace:
         seen.append(num_completions)
-        return SimpleNamespace(scores={}, path="runs/x", seed=0)
+        return SimpleNamespace(scores={}, path="runs/x", seed=0, data="data.jsonl")
 
     monkeypatch.setattr(evaluate_model, "evaluate", evaluate)
     assert RUNNER.invoke(app, ["eval", "model", "data.jsonl", option, "3"]).exit_code == 0

@@ -164,14 +164,14 @@ def test_every_candidate_of_a_run_on_ground_truth_gets_greedy_answers(resolved):
     assert needs_greedy_pass(resolved("voting.labels=ground_truth"), step=3, num_rollbacks=0)
 
 
-def test_long_run_evaluates_seven_times_at_doubling_intervals(resolved):
+def test_long_run_evaluates_at_doubling_intervals_and_the_even_ones_that_fit(resolved):
     evaluation = resolved("run.num_steps=96").evaluation
     steps = [step for step in range(1, 97) if evaluation.num_scheduled(step) > evaluation.num_scheduled(step - 1)]
-    assert steps == [3, 6, 12, 24, 48, 96]
+    assert steps == [3, 6, 12, 24, 48, 72, 96]
 
 
 @pytest.mark.parametrize("num_steps", [1, 2, 7, 25, 33, 1000])
-def test_no_run_evaluates_more_than_seven_times(resolved, num_steps):
+def test_doubling_intervals_give_at_most_seven_evaluations(resolved, num_steps):
     first = resolved(f"run.num_steps={num_steps}").evaluation.doubling_from
     assert 2 <= len({0, *doubling_steps(first, num_steps), num_steps}) <= 7
 
