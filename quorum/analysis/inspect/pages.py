@@ -1,7 +1,7 @@
 """Renders the HTML pages of `quorum inspect`.
 
 The pages list a run's prompts, show the completions of one or two prompts, and compare two runs or step ranges. They
-contain no scripts, and all text from a run is escaped.
+have no inline scripts, and all text from a run is escaped.
 """
 
 from __future__ import annotations
@@ -27,6 +27,10 @@ from .index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
 from .step_numbers import FORM_MARK, shown_steps
 
 STYLE_URL = "style.css"
+SCRIPT_URL = "forms.js"
+SCRIPT = 'addEventListener("pageshow", () => [...document.forms].forEach((form) => form.reset()));'
+"""Resets the forms after Back. A browser would otherwise show the next page's choices above this page's results."""
+_SCRIPT_TAG = f'<script src="{SCRIPT_URL}" defer></script>'
 _VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', 2: "tie", -1: ""}
 _LIST_COLUMNS = (
     *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
@@ -160,7 +164,7 @@ def _group_rows(index: RoleIndex, places: np.ndarray, selection: Selection) -> I
 
 
 def _filters(run: RunIndex, shown: Mapping[str, Any], index: RoleIndex) -> str:
-    """Render the list's form with the values `shown`. The browser must not restore other values after Back."""
+    """Render the list's form with the values `shown`."""
     sources = sorted(set(index.table["data_source"].unique().to_pylist()) - {None})
     return (
         '<form method="get" action="./" autocomplete="off">'
@@ -176,7 +180,7 @@ def _filters(run: RunIndex, shown: Mapping[str, Any], index: RoleIndex) -> str:
         + _field("text", 16, shown.get("text"))
         + _select("sort", ORDERS, shown.get("sort", "step"))
         + _select("order", ["down", "up"], shown.get("order", "down"))
-        + "<button>Show</button></form>"
+        + f"<button>Show</button></form>{_SCRIPT_TAG}"
     )
 
 
@@ -302,7 +306,7 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
         f'<p class="sub" id="role">{_ROLE_NAMES.get(chosen.role, chosen.role)}</p>{_summary(left, right, both)}'
         f'<form method="get" action="compare" autocomplete="off">{FORM_MARK}{fields}'
         f'<input type="hidden" name="sides_of" value="{chosen.role.value}">'
-        f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
+        f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>{_SCRIPT_TAG}"
         '<p class="note">Enter each side as RUN or RUN:STEPS, such as 0, 0:7 or 0:10..20. '
         f"Run numbers: {runs_named}.</p>"
         f"{html_table(_COMPARE_COLUMNS, (_compare_row(left, right, one) for one in both[start : start + PAGE_SIZE]))}"

@@ -22,6 +22,8 @@ from ..report.report_page import style
 from .group_view import group_json
 from .index import RunIndex, Selection
 from .pages import (
+    SCRIPT,
+    SCRIPT_URL,
     STYLE_URL,
     compare_page,
     document,
@@ -39,7 +41,7 @@ _POLL_SECONDS = 0.05
 _TOKEN_BYTES = 16
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; "
-    "frame-ancestors 'none'",
+    "script-src 'self'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -65,7 +67,6 @@ class LocalServer(ThreadingHTTPServer, ABC):
     """
 
     daemon_threads = True
-    headers = HEADERS
     start_page = ""
     """The relative URL that the printed link opens."""
 
@@ -214,6 +215,8 @@ class LocalHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if self.path == f"/{STYLE_URL}":
             self.send(200, style(), "text/css")
+        elif self.path == f"/{SCRIPT_URL}":
+            self.send(200, SCRIPT, "text/javascript")
         else:
             code, text = self.locked(lambda: self.server.answer(self.path))
             is_json = code == 200 and urlsplit(self.path).path.endswith(".json")
@@ -237,7 +240,7 @@ class LocalHandler(BaseHTTPRequestHandler):
         """Send a response with the HTTP status `code` and the media type `kind`. `location` is a redirect's target."""
         data = text.encode("utf-8", "replace")
         self.send_response(code)
-        for name, value in {**self.server.headers, "Content-Type": f"{kind}; charset=utf-8"}.items():
+        for name, value in {**HEADERS, "Content-Type": f"{kind}; charset=utf-8"}.items():
             self.send_header(name, value)
         if location:
             self.send_header("Location", location)

@@ -14,7 +14,7 @@ from ...errors import DataError, StorageError
 from ...utils.terminal import escape_control_characters
 from ..inspect.group_view import formula
 from ..inspect.pages import document
-from ..inspect.server import HEADERS, LocalHandler, LocalServer, RefusedForm
+from ..inspect.server import LocalHandler, LocalServer, RefusedForm
 from ..report.report_page import html_table, indented_record, prose
 from .items import Item, Reply, shared_ends
 from .judgements import Mark
@@ -35,8 +35,6 @@ _CLOSE_SECONDS = 1.0
 
 class ReviewServer(LocalServer):
     """Shows the selected prompts of a review one at a time, stores the judgements and then shows the verdict."""
-
-    headers = HEADERS | {"Content-Security-Policy": f"{HEADERS['Content-Security-Policy']}; script-src 'self'"}
 
     def __init__(self, review: Review, port: int = 0) -> None:
         self.review = review

@@ -13,7 +13,7 @@ from quorum.analysis.report.report import write_report
 from quorum.types import Role
 from tests.support.integration.browser import chromium, open_tab, picture
 from tests.support.review_builder import running
-from tests.support.run_builder import audit, audited_run, close_step, make_run
+from tests.support.run_builder import audit, audited_run, close_step, evaluate, make_run
 
 EVIL = "</pre><script>document.title='taken'</script><img src=x onerror=\"document.title='taken'\">"
 
@@ -89,3 +89,26 @@ def test_viewer_follows_a_run_that_is_still_written(tmp_path: Path) -> None:
         tab.wait_for_heading("Step 2, group 0")
         tab.evaluate("[...document.links].find(link => link.text === 'next prompt').click()")
         tab.wait_for_heading("Step 1, group 1")
+
+
+@pytest.mark.slow
+def test_verdict_fits_a_narrow_screen(tmp_path: Path) -> None:
+    config = make_run(tmp_path / "run", ["7"] * 20)
+    evaluate(config, 0, ["Rwc-"] * 20, "Rw" * 10)
+    evaluate(config, 4, ["RRRw"] * 20, "R" * 20)
+    with open_tab(tmp_path, write_report(config.run_path).as_uri()) as tab:
+        tab.call("Emulation.setDeviceMetricsOverride", width=360, height=800, deviceScaleFactor=1, mobile=False)
+        tab.wait_until("innerWidth == 360 && document.querySelector('table.verdict') != null")
+        assert tab.evaluate("document.querySelector('table.verdict').getBoundingClientRect().right") <= 360
+
+
+@pytest.mark.slow
+def test_form_describes_the_list_after_back(server: InspectServer, tmp_path: Path) -> None:
+    with open_tab(tmp_path, server.url) as tab:
+        tab.wait_until("document.querySelector('[name=verdict]') != null")
+        tab.evaluate("document.querySelector('[name=verdict]').value = 'wrong'")
+        tab.click("form button")
+        tab.wait_until("location.search.includes('wrong') && document.readyState == 'complete'")
+        tab.evaluate("history.back()")
+        tab.wait_until("location.search == '' && document.readyState == 'complete'")
+        assert tab.evaluate("document.querySelector('[name=verdict]').value") == ""
