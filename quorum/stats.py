@@ -8,7 +8,6 @@ No interval has zero width, even if all observations are equal. A score is betwe
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -59,12 +58,6 @@ def format_difference(difference: Interval) -> str:
     """
     value, low, high = (f"{100 * one:+.1f}" for one in difference)
     return f"{value} points (95% interval: {low} to {high})"
-
-
-def question_key(prompt_text: str | None, prompt_id: str) -> str:
-    """Return a key that the copies of a prompt share, whatever their case and spacing. Without a text, it is the ID."""
-    words = (prompt_text or "").casefold().split()
-    return hashlib.blake2b(ascii(words).encode(), digest_size=8).hexdigest() if words else prompt_id
 
 
 def source_mean(scores: Sequence[float], sources: Sequence[str], questions: Sequence[str] = ()) -> float:
@@ -200,7 +193,8 @@ def difference_over_seeds(
 
     `scores` and `baseline` have one row per run and one column per prompt. The variance between runs is added to that
     of the paired difference over prompts. The noise of single answers is part of both, and counts once. The interval
-    is a t-interval with Satterthwaite's degrees of freedom. A side with one run adds no variation between seeds.
+    is a t-interval with Satterthwaite's degrees of freedom. If both sides have equally many runs, it takes the harmonic
+    mean of those and the pooled ones. A side with one run adds no variation between seeds.
     """
     sides = [np.array(scores, dtype=float), np.array(baseline, dtype=float)]
     paired = paired_difference(sides[0].mean(axis=0).tolist(), sides[1].mean(axis=0).tolist(), sources, questions)
@@ -213,6 +207,10 @@ def difference_over_seeds(
     of_seeds = max(0.0, sum(variances) - noise)
     of_prompts = ((paired.high - paired.low) / (2 * _Z_95)) ** 2
     uncertainty = sum(one**2 / (len(side) - 1) for one, side in zip(variances, repeated, strict=True))
+    if len(sides[0]) == len(sides[1]):
+        # With few runs, chance alone makes the two variances differ, which costs Satterthwaite's estimate its power.
+        pooled = sum(variances) ** 2 / (2 * len(sides[0]) - 2)
+        uncertainty = (uncertainty + pooled) / 2
     quantile = t_quantile(max(1.0, (of_prompts + of_seeds) ** 2 / uncertainty))
     low = paired.value - quantile * math.sqrt(((paired.value - paired.low) / _Z_95) ** 2 + of_seeds)
     high = paired.value + quantile * math.sqrt(((paired.high - paired.value) / _Z_95) ** 2 + of_seeds)

@@ -89,6 +89,12 @@ class ParsedPrompt(NamedTuple):
         turns, system = self.messages or (Message(role="user", content=self.text or ""),), self.system or system
         return (Message(role="system", content=system), *turns) if system and turns[0].role != "system" else turns
 
+    def question_texts(self, *, with_system: bool = False) -> list[str]:
+        """Return the texts that make up the question. The system turn counts only `with_system`, or if it is alone."""
+        turns = self.turns()
+        asking = [turn for turn in turns if with_system or turn.role != "system"]
+        return [turn.content for turn in asking or turns]
+
 
 def is_conversation(value: Any) -> bool:
     """Return whether a value is a non-empty list of chat turns."""
