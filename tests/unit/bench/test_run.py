@@ -18,12 +18,14 @@ from quorum.bench.run_summary import (
     find_bottleneck,
     format_chart_page,
     format_summary,
+    phase_seconds,
     read_stored_rates,
     summarize,
 )
 from quorum.errors import ConfigError, StageError
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.monitoring.metrics import TIME_PARTS
 from quorum.orchestration.planning.estimate import Rates
 from quorum.orchestration.planning.measured_steps import sample_run
 from tests.support.timed_run import timed_run
@@ -287,3 +289,8 @@ def test_ranks_leave_room_for_the_most_samplers_within_the_given_gpus(machine):
     machine["gpus"] = 16
     layouts = plan_layouts("smollm", [*ASYNC, "cluster.num_gpus=8"], [2, 4])
     assert [layout.config.learner.num_ranks for layout in layouts] == [4, 4]
+
+
+def test_a_benchmarks_phases_include_the_whole_handover() -> None:
+    row = {f"time/{part}_seconds": 1.0 for part in TIME_PARTS}
+    assert sum(phase_seconds(row, phase) for phase in PHASES) == len(TIME_PARTS)

@@ -9,6 +9,7 @@ import time
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
 import psutil
 import pytest
 
@@ -104,3 +105,17 @@ def test_only_a_cpu_engine_without_separate_workers_forks(monkeypatch) -> None:
     assert not can_fork(replace(SETTINGS, engine_options={"distributed_executor_backend": "mp"}))
     monkeypatch.setenv("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
     assert not can_fork(SETTINGS)
+
+
+def test_a_group_of_reported_completions_keeps_its_prompts_routes() -> None:
+    request = make_request(1)
+
+    async def call(method, *arguments, on_completion):
+        group, _ = await FakeEngine(SETTINGS, FakeOptions()).generate(*arguments, on_completion)
+        return replace(group, prompt_routes=routes), 0
+
+    routes = np.zeros((len(request.prompt.token_ids), 1, 1), np.uint8)
+    engine = HostedEngine(forking_engine, lambda environment: None)
+    engine._client.call = call
+    group, _ = asyncio.run(engine.generate(request, 0, lambda completion: None))
+    assert group.prompt_routes is routes

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorum.analysis.report.report import render
+from quorum.analysis.report.report import _phase_lines, render
 from quorum.analysis.report.run_view import RunView
 from quorum.analysis.report.summary import closing, story
 from quorum.errors import DataError
@@ -124,3 +124,11 @@ def test_summary_and_report_give_gpu_hours_and_shares(tmp_path: Path, time: Simp
     assert "time:    0.511 GPU-hours: start 43%, generation 17%, evaluation 13%" in closing(run)
     page = render(RunView(run))
     assert "0.511 GPU-hours" in page and all(f">{part}<" in page for part in PARTS)
+
+
+def test_the_phase_chart_covers_steps_from_before_the_handover_had_timers():
+    def series(name):
+        return {1: 1.0} if name in ("time/sleep_seconds", "time/wake_seconds") else {0: 1.0, 1: 1.0}
+
+    lines = _phase_lines(SimpleNamespace(series=series))
+    assert {tuple(line.xs) for line in lines} == {(1, 2)}
