@@ -232,7 +232,7 @@ class ExperimentConfig(Section):
         manifest = self.evaluation
         words = [f"run.dir={json.dumps(str(run_dir))}", f"run.seed={seed}"]
         if manifest.data:
-            sources = [source.model_dump(mode="json", exclude_defaults=True) for source in manifest.data]
+            sources = [source.model_dump(mode="json", exclude_unset=True) for source in manifest.data]
             words.append(f"evaluation.data={json.dumps(sources)}")
         words += [
             f"evaluation.completions_per_prompt={manifest.completions}",

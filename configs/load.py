@@ -343,16 +343,22 @@ def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) ->
         source: Preset name or YAML file. If it already lists `path`, the options of that entry are copied, such as its
             columns and split. Only `size`, `seed`, `share` and `part` are left out.
         path: Any value that `data.train.N.path` accepts.
-        is_evaluated: Copy the evaluation entry if `source` lists `path` for both training and evaluation.
+        is_evaluated: Copy the evaluation entry if `source` lists `path` for both training and evaluation. A split that
+            `source` trains on is left out.
 
     Raises:
         ConfigError: The preset or file does not exist.
     """
     tree, _ = _read_source(source)
-    named = [*_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
-    named = named[::-1] if is_evaluated else named
-    alike = next((one for one in named if isinstance(one, dict) and one.get("path") == path), {})
-    return json.dumps({name: value for name, value in alike.items() if name not in _SAMPLING_FIELDS} | {"path": path})
+    trained, evaluated = (
+        [one for one in sources if isinstance(one, dict) and one.get("path") == path]
+        for sources in (_sources(tree, "data", "train"), _sources(tree, "evaluation", "data"))
+    )
+    named = [*trained, *evaluated] or [{}]
+    options = {name: value for name, value in named[-1 if is_evaluated else 0].items() if name not in _SAMPLING_FIELDS}
+    if is_evaluated and any(one.get("split") == options.get("split") for one in trained):
+        options.pop("split", None)
+    return json.dumps(options | {"path": path})
 
 
 def dump_config(config: RunConfig) -> str:

@@ -62,11 +62,11 @@ def without_evaluated_questions(config: RunConfig) -> RunConfig:
     """Keep the questions that a new run evaluates out of all its training sources.
 
     An evaluation set is exempt if it shares most of its questions with training, or training most with it. The user
-    then means test-time training.
+    then means test-time training. A run that only generates is included, because others train on its groups.
     """
     train, evaluated = config.data.train, config.evaluation.data
     is_one_divided_set = len(train) == len(evaluated) == len(held_out_parts(config, train[0])) == 1
-    if config.run.mode != "train" or not evaluated or is_one_divided_set:
+    if config.run.mode == "train_only" or not evaluated or is_one_divided_set:
         return config
     suffixes = [config.data.prompt_suffix, *(source.prompt_suffix or "" for source in (*train, *evaluated))]
     try:

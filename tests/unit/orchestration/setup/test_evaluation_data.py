@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.configs.experiment import ExperimentConfig
 from quorum.configs.schema import DataSource
 from quorum.data.ground_truth.references import load_references
 from quorum.data.model_files import load_tokenizer
@@ -101,6 +102,20 @@ def test_label_and_probe_keep_the_training_split():
     assert resolve(config, machine=Machine("cpu", has_bfloat16=False)).config.evaluation.data[0].split == "train"
 
 
+def test_eval_does_not_inherit_the_split_that_its_preset_trains_on():
+    path = container("json", ["train", "validation", "test"])
+    preset = stored(resolved([path])) / "config.yaml"
+    assert config_for(MODEL, path, "out", str(preset), [], is_evaluated=True).evaluation.data[0].split == "test"
+
+
+@pytest.mark.parametrize(("named", "split"), [({"split": "train"}, "train"), ({}, "validation")])
+def test_experiment_evaluates_the_split_that_its_file_names(named, split):
+    data = [{"path": container("json", ["train", "validation"]), **named}]
+    experiment = ExperimentConfig(title="Splits", base="auto", arms={"vote": []}, evaluation={"data": data})
+    words = experiment.overrides_of("vote", 0, Path("run"))
+    assert resolved([save("own.jsonl", sums(range(20)))], *words).evaluation.data[0].split == split
+
+
 def test_unclear_or_missing_split_is_refused():
     config = resolved(
         [save("own.jsonl", sums(range(20)))], f"evaluation.data.0.path={container('json', ['train', 'hard'])}"
@@ -148,6 +163,12 @@ def test_shared_test_questions_leave_training_unless_most_are_shared(first, num_
     own, test = save("own.jsonl", sums(range(50), "{} + 1 Go.")), save("test.jsonl", sums(range(first, first + 50)))
     config = resolved([own], f"evaluation.data.0.path={test}", "data.prompt_suffix=' Go.'")
     assert (len(prompts_of(config)[0].prompts), config.checkpoint.best_metric) == (num_trained, metric)
+
+
+def test_groups_for_offline_training_have_no_held_out_question():
+    own, test = save("own.jsonl", sums(range(50))), save("test.jsonl", sums(range(48, 98)))
+    train, held_out = prompts_of(resolved([own], f"evaluation.data.0.path={test}", "run.mode=rollout_only"))
+    assert (len(train.prompts), train.count_shared(held_out)) == (48, 0)
 
 
 def test_evaluation_gets_the_training_format_unless_it_has_its_own():
