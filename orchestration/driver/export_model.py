@@ -20,7 +20,6 @@ from quorum.data.prompts.shared_format import SharedFormat
 from quorum.errors import ConfigError, DataError, QuorumError
 from quorum.learner.model.sampler_parity import long_rope_threshold
 from quorum.learner.rank_group import LearnerRanks
-from quorum.types import Role
 from quorum.utils.signals import StopSignals
 from quorum.utils.storage import fsync_dir, remove_directory, staging_beside, storage_errors
 
@@ -32,6 +31,7 @@ from ..guard.selection import Candidates
 from ..planning.shape import read_model_config
 from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
 from ..records.checkpoint_files import being_read
+from ..records.evaluation_identity import attempts_with_other_passes
 from ..records.export_evidence import UNVERIFIED, had_no_gradient, is_verified, review_command
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import needs_reference
@@ -190,7 +190,7 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     config = changed(stored_config(path, overrides, registries()), {"run.dir": str(path)})
     _refuse_existing(final)
     selection = select_model(path, config) if step is None and checkpoint_steps(path) else None
-    if step is None and config.selects_model and _has_lost_its_curve(path):
+    if step is None and config.selects_model and _has_lost_its_curve(path, config):
         raise DataError(
             f"A resume of {path} changed its evaluation and ended before it had evaluated a model, so none can be "
             "selected. Resume the run again, or name a checkpoint with --step."
@@ -218,9 +218,8 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
 
 
-def _has_lost_its_curve(run_path: Path) -> bool:
-    run = RunReader(run_path)
-    return bool(run.files(Role.EVAL)) and not run.evaluation_files
+def _has_lost_its_curve(run_path: Path, config: RunConfig) -> bool:
+    return bool(attempts_with_other_passes(run_path)) and not Candidates.of_run(run_path, config).evaluations
 
 
 def _check_base(config: RunConfig, run_path: Path, *, is_exported: bool) -> None:

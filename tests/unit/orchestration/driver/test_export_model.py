@@ -10,6 +10,7 @@ from quorum.configs.load import load_config
 from quorum.errors import DataError
 from quorum.orchestration.driver import export_model
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
+from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.types import Role
 from tests.support.run_builder import close_step, evaluate, make_run, other_training_file
@@ -61,3 +62,15 @@ def test_run_without_held_out_answers_exports_its_last_model_without_a_warning(t
     with caplog.at_level("INFO", logger="quorum"):
         assert export_model.select_model(config.run_path, config) is None
     assert [record.levelname for record in caplog.records if "last model" in record.message] == ["INFO"]
+
+
+@pytest.mark.parametrize("changed", [("new", "old"), ("old", "new")], ids=["main pass", "label-free pass"])
+def test_export_after_an_interrupted_change_of_the_evaluation_is_refused(tmp_path: Path, changed) -> None:
+    config = make_run(tmp_path / "run", ["7"], checkpoint={"export": "best", "best_metric": "eval/health"})
+    (config.run_path / "run.json").write_text("{}")
+    record_evaluation_settings(config.run_path, 0, [], "old", "old")
+    evaluate(config, 0, ["RR"])
+    MetricsWriter(config.run_path).log(0, 0, 0, {"eval/agreement_mean": 0.5, "eval/health": 0.5})
+    record_evaluation_settings(config.run_path, 1, [], *changed)
+    with pytest.raises(DataError, match="ended before it had evaluated a model"):
+        export_model.export(str(config.run_path), tmp_path / "out")
