@@ -114,7 +114,7 @@ class EvaluationSection(Section):
     every_steps: StepInterval = 0
     """Evaluate every N steps, as well as before the first step and after the last. N can have a fraction: 2.5 evaluates
     after steps 3, 5, 8, 10 and so on. If the setting is unset, Quorum chooses `doubling_from`. A run of 50 steps or
-    more then also gets up to ten even intervals, as far as its evaluations stay under a tenth of the run.
+    more then also gets up to ten even intervals, as far as its evaluations stay under a tenth of its tokens.
     """
     doubling_from: StepInterval = 0
     """Also evaluate after N steps, then after 2N, 4N and so on. 0 disables these evaluations."""

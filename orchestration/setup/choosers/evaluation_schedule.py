@@ -11,6 +11,7 @@ from statistics import fmean
 
 from quorum.configs.schema import EvaluationSection, RunConfig
 from quorum.data.model_files import load_tokenizer
+from quorum.types import SamplingSettings
 
 from ..evaluation_passes import evaluation_passes, evaluation_sources, greedy_sampling, needs_greedy_pass
 from ..inputs import load_run_prompts
@@ -24,7 +25,7 @@ MAX_EVALUATIONS = 7
 LONG_RUN_STEPS = 50
 NUM_EVEN = 10
 EVEN_BUDGET = 1 / 10
-"""A long run adds up to `NUM_EVEN` even intervals, while all its evaluations stay under this fraction of its work."""
+"""A long run adds up to `NUM_EVEN` even intervals, while all its evaluations stay under this fraction of its tokens."""
 MIN_PROMPTS = 100
 """No evaluation set is reduced below this size, because a loss of 5 points would then be lost in the noise."""
 NUM_COMPLETIONS = 4
@@ -69,7 +70,8 @@ def choose_evaluation_schedule(draft: Draft) -> None:
     num_prompts = sum(min(size, limit or size) for size in sizes)
     count = min(MAX_EVALUATIONS, max(MIN_EVALUATIONS, round(affordable / num_prompts)))
     first = first_evaluation(num_steps, count)
-    most_evaluations = EVEN_BUDGET / (1 - EVEN_BUDGET) * num_steps / (num_prompts * cost)
+    tokens = num_prompts * _token_ratio(config, prompt_tokens)
+    most_evaluations = EVEN_BUDGET / (1 - EVEN_BUDGET) * num_steps / tokens
     schedule = {"evaluation.doubling_from": first}
     if interval := even_interval(num_steps, first, most_evaluations):
         schedule["evaluation.every_steps"] = interval
@@ -104,11 +106,22 @@ def first_evaluation(num_steps: int, count: int) -> float:
 def _prompt_cost(config: RunConfig, prompt_tokens: float) -> float:
     """Return the cost of evaluating one prompt, in training steps. A completion is assumed to use half of its limit."""
     rollout = config.rollout
-    passes = [*evaluation_passes(config).sampling.values()]
-    passes += [greedy_sampling(config)] if needs_greedy_pass(config, 0, 0) else []
     evaluation = sum(
-        prompt_tokens + DECODE_COST * one.num_completions * one.max_completion_tokens / 2 for one in passes
+        prompt_tokens + DECODE_COST * one.num_completions * one.max_completion_tokens / 2 for one in _passes(config)
     )
     generated = rollout.completions_per_prompt * rollout.max_completion_tokens / 2
     group = prompt_tokens + DECODE_COST * generated + TRAINING_COST * (prompt_tokens + generated)
     return evaluation / (rollout.prompts_per_step * group)
+
+
+def _token_ratio(config: RunConfig, prompt_tokens: float) -> float:
+    """Return the tokens of one evaluated prompt's sequences, divided by those of one training step."""
+    rollout = config.rollout
+    evaluation = sum(one.num_completions * (prompt_tokens + one.max_completion_tokens / 2) for one in _passes(config))
+    group = rollout.completions_per_prompt * (prompt_tokens + rollout.max_completion_tokens / 2)
+    return evaluation / (rollout.prompts_per_step * group)
+
+
+def _passes(config: RunConfig) -> list[SamplingSettings]:
+    greedy = [greedy_sampling(config)] if needs_greedy_pass(config, 0, 0) else []
+    return [*evaluation_passes(config).sampling.values(), *greedy]

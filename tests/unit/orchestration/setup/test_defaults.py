@@ -165,7 +165,7 @@ def test_every_candidate_of_a_run_on_ground_truth_gets_greedy_answers(resolved):
 
 
 def test_long_run_evaluates_at_doubling_intervals_and_the_even_ones_that_fit(resolved):
-    evaluation = resolved("run.num_steps=96").evaluation
+    evaluation = resolved("run.num_steps=96", "rollout.prompts_per_step=15").evaluation
     steps = [step for step in range(1, 97) if evaluation.num_scheduled(step) > evaluation.num_scheduled(step - 1)]
     assert steps == [3, 6, 12, 24, 48, 72, 96]
 
@@ -235,3 +235,11 @@ def test_small_run_watches_its_training_prompts(resolved):
 def test_long_run_adds_even_intervals_that_it_can_afford(resolved, num_steps, batch, interval):
     evaluation = resolved(f"run.num_steps={num_steps}", f"rollout.prompts_per_step={batch}").evaluation
     assert evaluation.every_steps == interval and evaluation.doubling_from
+
+
+@pytest.mark.parametrize("num_steps", [120, 200, 400])
+def test_even_intervals_keep_evaluations_under_a_tenth_of_the_tokens(resolved, num_steps):
+    sizes = ["rollout.prompts_per_step=16", "rollout.completions_per_prompt=8"]
+    evaluation = resolved(f"run.num_steps={num_steps}", *sizes).evaluation
+    evaluated = (evaluation.num_scheduled(num_steps - 1) + 2) * 30 * (evaluation.completions_per_prompt + 1)
+    assert evaluation.every_steps and evaluated < (evaluated + num_steps * 16 * 8) / 10
