@@ -221,12 +221,13 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
 def _advice(name: str, error: Exception) -> str:
     from huggingface_hub.errors import HfHubHTTPError
 
+    usual = f"Try again, run `hf download {name}` for that cache, or use the directory of a downloaded model."
     if isinstance(error, HfHubHTTPError) and error.response.status_code in _DENIED:
         return (
             "If the model is gated or private, request access on its page, and set HF_TOKEN to a token that has it. "
-            "On a cluster, set HF_TOKEN on every node before `ray start`."
+            f"On a cluster, set HF_TOKEN on every node before `ray start`. {usual}"
         )
-    return f"Try again, run `hf download {name}` for that cache, or use the directory of a downloaded model."
+    return usual
 
 
 def _remove_partial_files(blobs: Path) -> None:

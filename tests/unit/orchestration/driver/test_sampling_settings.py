@@ -108,8 +108,10 @@ def test_null_disables_top_k_and_min_p() -> None:
 
 
 @pytest.mark.parametrize("name", ["prompt_suffix", "system_prompt"])
-def test_an_evaluation_set_without_the_instructions_of_training_gets_a_warning(name: str) -> None:
-    own = f"data.train.0.{name}=' Be brief.'"
+def test_an_evaluation_set_without_any_of_the_differing_instructions_of_training_gets_a_warning(name: str) -> None:
+    shared = f"data.train.0.{name}=' Be brief.'"
+    assert setting_notes(load_config("demo", [shared]), 6000) == []  # The evaluation gets what all sources share.
+    own = f"data.train=[{{path: a.jsonl, {name}: ' Be brief.'}}, {{path: b.jsonl, {name}: ' Be exact.'}}]"
     [note] = setting_notes(load_config("demo", [own]), 6000)
     assert f"set evaluation.data.0.{name}" in note
     for fix in (f"evaluation.data.0.{name}=''", f"data.{name}=' Be brief.'"):
