@@ -2,7 +2,7 @@
 
     QuorumError
     |-- ConfigError            invalid configuration or command line (exit 2)
-    |   `-- NotTheOwner          a later driver owns the remote copy (defined in owned_store.py)
+    |   `-- NotTheOwner          another run or directory owns the remote copy (defined in remote_owner.py)
     |-- DataError              unusable prompts, model directory or ground-truth answers (exit 3)
     |   `-- NothingToLearn       almost no answers could be extracted from a run's first completions
     |-- ResourceError          too few CPUs, GPUs, disk space or ports, or another startup failure (exit 4)
