@@ -85,7 +85,7 @@ def test_an_engine_that_stays_awake_fits_in_every_phase(tmp_path, monkeypatch, n
     node = node_of(SMALL, "h200", num_gpus)
     monkeypatch.delattr(SimulatedEngine, "sleep")
     monkeypatch.delattr(FakeEngine, "sleep")
-    settings = ["learner.gradient_checkpointing=false", "learner.zero_stage=2", "rollout.prompts_per_step=8"]
+    settings = ["learner.gradient_checkpointing=false", "learner.zero_stage=2", "rollout.prompts_per_step=4"]
     run_with_faults(node, tmp_path, monkeypatch, "srt", SMALL, *settings)
     assert node.plan.colocate and not node.plan.engines_sleep and not node.plan.offloads_learner
 

@@ -118,13 +118,13 @@ def test_table_input_uses_its_answer_column(tmp_path: Path, capsys: pytest.Captu
     assert called(table, "--rule", rule) == 0
     text = capsys.readouterr().out
     assert "2 prompts have a ground-truth answer. Accuracies use the value equivalence" in text
-    assert cells(text, rule)[4] == "100.0%"
+    assert cells(text, rule)[6] == "100.0%"
     assert called(table, "--rule", rule, "--grader", "exact") == 0
-    assert cells(capsys.readouterr().out, rule)[4] == "50.0%"
+    assert cells(capsys.readouterr().out, rule)[6] == "50.0%"
     assert called(table) == 0
     assert cells(capsys.readouterr().out, "majority")[:2] == ["2", "100.0%"]
     assert called(table, "--rule", "majority,extractor=boxed") == 0
-    assert cells(capsys.readouterr().out, "majority,extractor=boxed")[6] == "100.0%", "all abstain"
+    assert cells(capsys.readouterr().out, "majority,extractor=boxed")[8] == "100.0%", "all abstain"
 
 
 @pytest.mark.parametrize(
