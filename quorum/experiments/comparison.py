@@ -42,7 +42,7 @@ class Comparison:
 
     @property
     def scope(self) -> Literal["method", "models"]:
-        """What `outcome` is about: the way of training, or with too few seeds only the models that were compared."""
+        """Return "method" if both arms have enough seeds to judge the training method, otherwise "models"."""
         return "method" if min(len(self.means), len(self.baseline_means)) >= MIN_SEEDS else "models"
 
     def coverage(self, arm: str, baseline: str) -> str:

@@ -166,7 +166,7 @@ _OF_MODELS = {
     "harmed": "{} did worse than the base model with greedy decoding",
     "undecided": "{} showed no clear lead",
 }
-"""The verdicts of too few seeds, which must not speak of the vote."""
+"""The verdicts for too few seeds. They describe only the trained models and make no claim about the vote."""
 _COLUMNS: dict[str, Measure] = {"greedy": "greedy", "sampled": "average", "answered": "answered"}
 
 

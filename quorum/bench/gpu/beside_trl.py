@@ -32,7 +32,7 @@ from .workloads import GSM8K_BATCH, TINY, pretrained_inputs, random_overrides, r
 NUM_STEPS = 3
 """One warm-up step and two timed ones."""
 TRL_ENGINE_GIB = 20
-"""The GPU memory of TRL's engine. Its KV cache then holds twice the tokens that the random workload needs at once."""
+"""The GPU memory of TRL's engine. Its KV cache then holds twice the peak number of tokens of the random workload."""
 TRL_GIB_FOR_16_ROWS = 120
 """The GPU memory from which 16 completions of the maximum length fit in a micro-batch without recomputation."""
 
