@@ -6,7 +6,6 @@ Quorum setting.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 ALIASES = {
@@ -135,15 +134,3 @@ def conversion_hint(name: str) -> str:
     if name.rpartition(".")[2] not in ("num_episodes", "num_train_epochs", "total_epochs"):
         return ""
     return " (It counts steps, not epochs: steps = epochs x training prompts / rollout.prompts_per_step.)"
-
-
-def leaves(name: str, value: object) -> Iterator[str]:
-    """Yield the dotted name of each setting in `value`, which is the content of the section called `name`.
-
-    For example, `leaves("a", {"b": 1, "c": {"d": 2}})` yields "a.b" and "a.c.d".
-    """
-    if isinstance(value, dict) and value:
-        for key, inner in value.items():
-            yield from leaves(f"{name}.{key}", inner)
-    else:
-        yield name

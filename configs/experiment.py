@@ -12,6 +12,7 @@ from pydantic import Field, ValidationError, model_validator
 
 from quorum.errors import ConfigError
 from quorum.registry import Registry
+from quorum.utils.trees import flattened
 
 from .aliases import canonical_name
 from .load import find_file, load_config, preset_names, read_tree, refuse_secret_overrides
@@ -25,7 +26,6 @@ from .sections import (
     PositiveInt,
     Section,
     StepInterval,
-    flattened,
 )
 from .validation import check_plugin, describe
 
@@ -48,8 +48,8 @@ class BaseSection(Section):
     In the experiment file, `base: NAME` is short for `base: {preset: NAME}`.
     """
 
-    preset: str
-    """Name of a preset, or path of a YAML file."""
+    preset: str | None = None
+    """Name of a preset, or path of a YAML file. Without one, the overrides apply to the defaults."""
     overrides: tuple[str, ...] = ()
     """Overrides in the form `section.field=value`, as on the command line."""
 
@@ -223,7 +223,7 @@ class ExperimentConfig(Section):
         """
         return len(self.evaluation.temperatures) > 1 or any(arm.distill for arm in self.arms.values())
 
-    def preset_of(self, arm: str) -> str:
+    def preset_of(self, arm: str) -> str | None:
         """Return the preset or YAML file that the variant named `arm` starts from, which defaults to `base.preset`."""
         return self.arms[arm].preset or self.base.preset
 

@@ -18,9 +18,9 @@ from pathlib import PurePosixPath
 from typing import Any
 
 from quorum.migration import is_hashed, is_hashed_if_changed
+from quorum.utils.trees import flattened
 
 from .schema import RunConfig
-from .sections import flattened
 
 _BIT_AFFECTING = (
     "run.safe_mode",

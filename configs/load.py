@@ -29,6 +29,7 @@ from quorum.errors import ConfigError, nearest
 from quorum.migration import has_other_rules, migrated_config, migrated_settings
 from quorum.registry import Registry
 from quorum.utils.text_files import MAX_DEPTH, read_text
+from quorum.utils.trees import flattened
 
 from . import trust
 from .aliases import canonical_name, canonicalize_names
@@ -36,7 +37,7 @@ from .places import Places
 from .saved_values import named_settings, with_saved_fields
 from .schema import Plugin, RunConfig, is_commit
 from .secrets import HIDDEN, find_secrets, hide_secrets, refuse_secrets
-from .sections import flattened, merged
+from .sections import merged
 from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 
 # ---- Reading and writing YAML, with safe types only, no duplicate keys and YAML 1.2 scalars
@@ -185,7 +186,7 @@ def load_config(
             value is a secret, or a stored run needs approval (see `configs.trust`). The error lists all problems
             found. Plug-in names and options are checked only after the other settings are valid.
     """
-    tree, problems = _read_source(source) if source is not None else ({"run": {}, "model": {}, "data": {}}, [])
+    tree, problems = _read_source(source)
     home = stored[0] if stored else trust.run_of_config(source)
     held = stored_values(home)
     refuse_secret_overrides(overrides, held)  # This comes first, because other errors repeat the values.
@@ -298,7 +299,7 @@ def read_places(home: Path) -> Places:
 
 def given_value(source: str | Path | RunConfig | None, overrides: Sequence[str], name: str) -> Any:
     """Return the unvalidated value of the setting `section.field`, or None if it is unset."""
-    tree = _read_source(source)[0] if source is not None else {}
+    tree = _read_source(source)[0]
     for override in overrides:
         apply_override(tree, override)
     section, field = name.split(".")
@@ -334,7 +335,7 @@ def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunCon
     return _validate(tree)[0]
 
 
-def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) -> str:
+def source_like(source: str | Path | None, path: str, *, is_evaluated: bool = False) -> str:
     """Return the data source entry for the data set at `path` as JSON text, such as `{"path": "test.jsonl"}`.
 
     The text can be used in an override such as `evaluation.data=[...]`.
@@ -543,7 +544,9 @@ def _read_sections(path: Path) -> tuple[dict[str, Any], list[str]]:
     return {str(name): {} if section is None else section for name, section in (tree or {}).items()}, []
 
 
-def _read_source(source: str | Path | RunConfig) -> tuple[dict[str, Any], list[str]]:
+def _read_source(source: str | Path | RunConfig | None) -> tuple[dict[str, Any], list[str]]:
+    if source is None:
+        return {"run": {}, "model": {}, "data": {}}, []
     if isinstance(source, RunConfig):
         return source.model_dump(mode="json", exclude_unset=True), []
     tree, problems = _read_chain(find_file(source))

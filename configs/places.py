@@ -17,12 +17,13 @@ from pydantic import BaseModel, ValidationError
 
 from quorum.errors import DataError, one_line
 from quorum.utils.ray_job import is_in_upload
+from quorum.utils.trees import flattened
 
 from .identity import is_path_setting
 from .reward_sections import is_file_source, source_of
 from .saved_functions import INPUTS_FOLDER, existing_tail
 from .schema import DataSource, RunConfig
-from .sections import changed, flattened
+from .sections import changed
 
 PLACES_FILE = "places.json"
 _FUNCTION = re.compile(r"voting\.(rewards\.\d+|verifier)\.function|rollout\.tools\.\d+")

@@ -10,7 +10,9 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
-from .sections import Section, flattened
+from quorum.utils.trees import flattened
+
+from .sections import Section
 
 VOTE, SELF_CERTAINTY = "vote", "self_certainty"
 """Names of the two built-in rewards that the setting `voting.rewards` can list besides the user's functions."""

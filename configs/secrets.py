@@ -8,8 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from quorum.errors import ConfigError
-
-from .sections import flattened
+from quorum.utils.trees import flattened
 
 HIDDEN = "<hidden secret>"
 """The text that is shown in place of a secret that a run of an earlier release has stored."""

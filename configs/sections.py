@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, TypeVar
@@ -217,16 +217,6 @@ def merged(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]
         if isinstance(value, Mapping) and isinstance(ours.get(name), Mapping)
     }
     return {**ours, **theirs, **both}
-
-
-def flattened(tree: Any, name: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield (dotted name, value) for each leaf of nested mappings and lists. An empty container counts as a leaf."""
-    inside = dict(enumerate(tree)) if isinstance(tree, list | tuple) else tree
-    if isinstance(inside, Mapping) and inside:
-        for key, value in inside.items():
-            yield from flattened(value, f"{name}.{key}" if name else str(key))
-    else:
-        yield name, tree
 
 
 def given_settings(section: Section) -> frozenset[str]:

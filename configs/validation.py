@@ -10,8 +10,9 @@ from pydantic import BaseModel, ValidationError
 
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Options, Registry
+from quorum.utils.trees import flattened
 
-from .aliases import conversion_hint, leaves, translate_foreign_name
+from .aliases import conversion_hint, translate_foreign_name
 from .schema import Plugin, RunConfig
 from .spelling import intended_name
 
@@ -194,7 +195,7 @@ def _translated(name: str, value: object) -> list[str]:
     """
     if not isinstance(value, dict):
         return []
-    inside = list(leaves(name, value))
+    inside = [setting for setting, _ in flattened(value, name)]
     known = {one: ours for one in inside if (ours := _guess_setting(one))}
     lines = [f"{one}: unknown key; did you mean {ours}?{conversion_hint(one)}" for one, ours in known.items()]
     if lines and len(known) < len(inside):

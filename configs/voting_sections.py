@@ -257,8 +257,6 @@ class VotingSection(Section):
     """
     truncated: Literal["abstain", "vote"] = "abstain"
     """Whether a completion that was truncated at the token limit abstains or votes."""
-    ineligible: Literal["block"] = "block"
-    """Answers that cannot win, such as an empty list or a reply without a tool call, can block a label."""
     equivalence: Plugin = Plugin(name="value")
     """The check that decides whether two answers are equivalent. If unset, it is `exact` for an extractor that reads no
     numbers, and with `voting.labels=remembered` or `rollout.stop_decided`, which compare text.

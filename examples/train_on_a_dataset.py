@@ -23,7 +23,6 @@ def on_step(step):
 
 
 result = quorum.train(
-    "auto",
     {
         "run": {"dir": "runs/sums", "num_steps": 3},  # Three steps show the API. A real run needs more.
         "data": {"chat_template": "never", "max_prompt_tokens": 32},

@@ -31,7 +31,6 @@ A: 530
 rows = [{"prompt": f"{EXAMPLES}Q: Stock of item {item}?\nA:", "answer": str(units)} for item, units in STOCK.items()]
 
 result = quorum.train(
-    "auto",
     {
         "run": {"dir": "runs/stock", "num_steps": 12},
         "data.chat_template": "never",

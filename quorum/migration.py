@@ -13,6 +13,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
+from .utils.trees import flattened
+
 if TYPE_CHECKING:
     import pyarrow as pa
 
@@ -54,7 +56,6 @@ ADDED_SETTINGS: dict[str, Any] = {
     "rollout.tool_calls.max_concurrent": 64,
     "rollout.tool_calls.max_output_characters": 2000,
     "voting.keep_stop_string": False,
-    "voting.ineligible": "block",
     "voting.rewards": [],
     "voting.verifier": None,
     "voting.columns": [],
@@ -110,8 +111,10 @@ CHANGED_DEFAULTS = (
 A file that leaves them unset still describes the runs of an experiment that it has started.
 """
 
-REMOVED_SETTINGS = frozenset({"rollout.speculate", "run.auto"})
+REMOVED_SETTINGS = frozenset({"rollout.speculate", "run.auto", "voting.ineligible"})
 """The settings that are dropped from stored records."""
+REMOVED_PRESETS = ("auto", "stable")
+"""The presets that up to 0.9 held only a `run.dir`."""
 _REMOVED_OPTIONS = {"auto": "strict", "text": "skip_reasoning", "tool_call": "parser"}
 """The option that is dropped from the stored settings of each extractor."""
 _EXTRACTOR_OPTION = re.compile(r"(voting\.extractor(?:\.options\.of\.\d+)*)\.options\.(\w+)")
@@ -123,7 +126,6 @@ _REPLACED_VALUES = {
     r"(data\.train|evaluation\.data)\.\d+\.extractor": {f"{name}_1": name for name in _EXTRACTORS},
     r"voting\.equivalence(\.name)?": {f"{name}_1": name for name in _EQUIVALENCES},
     r"data\.chat_template": {"auto_1": "auto", "never_1": "never"},
-    r"voting\.ineligible": {"abstain": "block"},
 }
 """Maps a pattern of dotted names to the removed values of these settings, each with its replacement."""
 
@@ -131,7 +133,6 @@ _REPLACED_VALUES = {
 _UNHASHED: dict[str, Any] = {
     "run.baseline_dir": "",
     "voting.keep_stop_string": False,
-    "voting.ineligible": "block",
     "voting.columns": [],
     "voting.rewards": [],
     "voting.verifier": None,
@@ -204,7 +205,12 @@ def migrated_settings(settings: Record) -> dict[str, Any]:
         >>> migrated_settings({"rollout.speculate": True, "voting": {"extractor": "boxed_1"}})
         {'voting': {'extractor': 'boxed'}}
     """
-    return _migrated_section(settings, "", dict(_leaves("", settings)))
+    return _migrated_section(settings, "", dict(flattened(settings)))
+
+
+def migrated_arguments(words: Sequence[str]) -> Sequence[str]:
+    """Return a stored job's arguments of `quorum train` without a removed preset. They include its own `run.dir`."""
+    return words[1:] if words and words[0] in REMOVED_PRESETS else words
 
 
 def _migrated_section(settings: Record, prefix: str, stored: Record) -> dict[str, Any]:
@@ -222,21 +228,12 @@ def _is_removed(name: str, stored: Record) -> bool:
     return option in _REMOVED_OPTIONS.values() if extractor is None else _REMOVED_OPTIONS.get(extractor) == option
 
 
-def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the plain values in nested settings, by dotted name."""
-    if not isinstance(value, Mapping | list):
-        yield name, value
-        return
-    for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
-        yield from _leaves(f"{name}.{key}".lstrip("."), inner)
-
-
 def has_other_rules(settings: Record, info: Record) -> bool:
     """Return whether a run rendered prompts or read answers by other rules than a resume would apply.
 
     `settings` is the run's config.yaml before the migration, and `info` is its run.json.
     """
-    texts = [(name, value) for name, value in _leaves("", settings) if isinstance(value, str)]
+    texts = [(name, value) for name, value in flattened(settings) if isinstance(value, str)]
     has_replaced_value = any(_migrated_value(name, value, {}) != value for name, value in texts)
     return info.get("readers") != RULES or has_replaced_value
 

@@ -56,7 +56,7 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-READING = ("extractor", "equivalence", "truncated", "ineligible")
+READING = ("extractor", "equivalence", "truncated")
 """The voting settings that affect how answers are extracted and compared.
 
 Every other voting setting can be changed without extracting and clustering the answers again.
@@ -431,7 +431,7 @@ def vote(
         columns: Data about the prompts, such as `{"unit": ["km", "kg"]}`. Each column has one value per group.
             The column `data_source` also supplies verl's argument of that name.
         options: Other voting settings as keyword arguments, such as `min_agreement=0.5`. Use a plain name for an option
-            of the rule, for `truncated` and `ineligible`, and for the fields of `voting.elect`, `voting.batch`
+            of the rule, for `truncated`, and for the fields of `voting.elect`, `voting.batch`
             and `voting.train`. Pass a dotted name in a dictionary: `**{"equivalence.strict": False}`.
 
     Returns:

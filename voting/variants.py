@@ -35,7 +35,7 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
     of the following that has this name:
 
     - An option of the vote rule.
-    - One of the settings `extractor`, `equivalence`, `labels`, `truncated` and `ineligible`.
+    - One of the settings `extractor`, `equivalence`, `labels` and `truncated`.
     - A field of `voting.elect`, `voting.batch` or `voting.train`.
 
     Args:
@@ -101,7 +101,7 @@ def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
     return {
         **{f"{section}.{name}": (section, name) for section, name in fields},
         **{name: (section, name) for section, name in fields if section in SECTIONS},
-        **{name: (name,) for name in (*PLUGINS, "truncated", "ineligible")},
+        **{name: (name,) for name in (*PLUGINS, "truncated")},
         **{name: ("rule", "options", name) for name in own},
     }
 

@@ -8,8 +8,8 @@ from functools import lru_cache
 from typing import Any
 
 from quorum.configs.schema import DataSource
-from quorum.configs.sections import flattened
 from quorum.errors import DataError
+from quorum.utils.trees import flattened
 
 from .answer_columns import reveals_answer
 from .cells import cell_text, decode_cell

@@ -9,7 +9,6 @@ The exit code is 0 if the run was restored or there is nothing to restore.
 from __future__ import annotations
 
 import logging
-import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,6 +24,7 @@ from ..records.remote_fetch import fetch_run, holds_run
 from ..records.run_config import stored_config
 from ..records.run_dir import read_info
 from ..records.selection_record import read_selection
+from .supervisor import config_argument
 
 _LOG = logging.getLogger(__name__)
 
@@ -32,9 +32,10 @@ _LOG = logging.getLogger(__name__)
 def main(arguments: Sequence[str]) -> int:
     """Fetch the remote copy if there is one, and return the exit code."""
     run_dir, *words = arguments
-    config = words.pop(0) if words and ("=" not in words[0] or os.path.isfile(words[0])) else None
+    config = config_argument(words)
+    overrides = words[1:] if config else words
     try:
-        url = load_run_config(config, words).run.copy_to
+        url = load_run_config(config, overrides).run.copy_to
         if url and holds_run(url):
             path, _ = fetch_run(url, [f"run.dir={run_dir}"])
             _mark_if_finished(path)

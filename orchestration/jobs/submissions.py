@@ -19,11 +19,13 @@ from quorum.configs.schema import DeadlineSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.configs.trust import EVERYTHING, TRUSTED, consents
 from quorum.errors import ConfigError, DataError, ResourceError
+from quorum.migration import migrated_arguments
 from quorum.utils.deadline import run_within
 
 from ..config_loader import load_run_config
 from .client import SUBMIT_SECONDS, Job, Submission, job_variables, require_ray
 from .runtime_env import check_runtime_env, merge_runtime_envs
+from .supervisor import config_argument
 from .upload_checks import check_needed_files, named_paths, paths_among
 
 _ALLOWED = re.compile(r"[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?")
@@ -54,7 +56,7 @@ steps that were not saved.
 
 
 def submission_from_config(
-    config: str,
+    config: str | None,
     overrides: Sequence[str],
     *,
     name: str | None,
@@ -68,7 +70,7 @@ def submission_from_config(
 
     Args:
         config: A preset name or YAML file. A file must be inside `working_dir`, or have an absolute path if nothing is
-            uploaded.
+            uploaded. None stands for the defaults.
         overrides: Entries of the form `section.field=value`.
         name: The run's name. None derives it from run.dir.
         retries: See `Submission.retries`.
@@ -93,7 +95,7 @@ def submission_from_config(
         working_dir=None if working_dir is None else str(working_dir),
         env=job_variables(deadlines, working_dir) | {TRUSTED: consents() if resume else EVERYTHING},
         runtime_env=runtime_env or {},
-        named_paths=() if working_dir is None else tuple(named_paths(resolved, words[0], working_dir)),
+        named_paths=() if working_dir is None else tuple(named_paths(resolved, config_argument(words), working_dir)),
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
@@ -125,7 +127,9 @@ def submission_from_job(
     return Submission(
         name=job.name,
         run=job.run,
-        words=tuple(map(show_override, migrated_overrides(job.words))),  # The stored run has any secret in them.
+        words=tuple(
+            map(show_override, migrated_overrides(migrated_arguments(job.words)))
+        ),  # The stored run has any secret in them.
         retries=retries,
         again=True,
         overrides=tuple(overrides),
@@ -149,7 +153,7 @@ def directory_to_upload(job: Job) -> Path | None:
     """
     if not job.working_dir:
         return None
-    if job.uploaded_from == str(Path.cwd()) or (job.words and Path(job.words[0]).is_file()):
+    if job.uploaded_from == str(Path.cwd()) or Path(config_argument(job.words) or "").is_file():
         return Path()
     raise ConfigError(
         f"Run {job.name!r} was submitted with an upload of {job.uploaded_from or 'an unknown directory'}, but the "
@@ -189,7 +193,11 @@ def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
 
 
 def arguments_on_cluster(
-    loaded: RunConfig, config: str, overrides: Sequence[str], working_dir: Path | None, runtime_env: Mapping[str, Any]
+    loaded: RunConfig,
+    config: str | None,
+    overrides: Sequence[str],
+    working_dir: Path | None,
+    runtime_env: Mapping[str, Any],
 ) -> list[str]:
     """Return the configuration name and the overrides to pass to a `quorum` command that runs inside a Ray job.
 
@@ -199,13 +207,15 @@ def arguments_on_cluster(
         ConfigError: run.dir cannot be shared by the nodes, or the upload leaves out a file that the run needs.
     """
     check_run_dir(loaded.run.dir)
-    name, excludes = _remote_config_name(config, working_dir), runtime_env.get("excludes", [])
+    name = None if config is None else _remote_config_name(config, working_dir)
+    excludes = runtime_env.get("excludes", [])
     if working_dir is not None:
         require_ray()
         run_within(
             SUBMIT_SECONDS, lambda: check_needed_files(loaded, name, working_dir, excludes), f"reading {working_dir}"
         )
-    return [name, *overrides, *(["cluster.address=auto"] if loaded.cluster.address == "local" else [])]
+    address = ["cluster.address=auto"] if loaded.cluster.address == "local" else []
+    return [*filter(None, [name]), *overrides, *address]
 
 
 def _remote_config_name(config: str, working_dir: Path | None) -> str:

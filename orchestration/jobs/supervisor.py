@@ -1,8 +1,8 @@
 """The supervisor, a process that starts a submitted run's driver and restarts it after a failure.
 
-    python -m quorum.orchestration.jobs.supervisor --run DIR --retries K [--resume | --again] -- CONFIG [overrides]
+    python -m quorum.orchestration.jobs.supervisor --run DIR --retries K [--resume | --again] -- [CONFIG] [overrides]
 
-The supervisor imports no third-party package, so it is small enough to survive when the driver runs out of memory. If
+The supervisor imports no large package, so it is small enough to survive when the driver runs out of memory. If
 the supervisor dies, the kernel kills the driver too.
 
 The supervisor exits with the driver's exit code, with one exception. If SIGKILL ended the driver, it exits with 5
@@ -28,6 +28,8 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 from quorum.host.machine import SUBMITTED_AS
 from quorum.utils.terminal import shell_quote
@@ -78,12 +80,20 @@ def exit_code(code: int) -> int:
     return 128 - code if code < 0 else code
 
 
+def config_argument(arguments: Sequence[str]) -> str | None:
+    """Return the CONFIG among the arguments of `quorum train`, or None if they start with an override."""
+    # `Path.is_file` would raise an error for an override that is longer than a file name can be.
+    has_config = arguments and ("=" not in arguments[0] or os.path.isfile(arguments[0]))
+    return arguments[0] if has_config else None
+
+
 def resume_overrides(arguments: Sequence[str]) -> list[str]:
     """Return the setting overrides to apply to a resumed run, given the arguments of `quorum train`.
 
     The CONFIG argument and any override of run.dir are left out.
     """
-    return [word for word in arguments[1:] if word.partition("=")[0].strip() != "run.dir"]
+    overrides = arguments[1:] if config_argument(arguments) else arguments
+    return [word for word in overrides if word.partition("=")[0].strip() != "run.dir"]
 
 
 class Supervisor:
@@ -115,7 +125,7 @@ class Supervisor:
         self._stopped = False
         self._working_dir = Path.cwd()
         # Record the ancestors now. The stop signal may also end the shell between Ray and this process.
-        self._ancestors = frozenset(ancestors(os.getpid()))
+        self._ancestors = _ancestors()
 
     def drive(self, arguments: Sequence[str], *, resume: bool = False, again: bool = False) -> int:
         """Run the driver, with retries, and return the exit code of the last attempt.
@@ -130,8 +140,8 @@ class Supervisor:
             return code
         was_started = (resume or again) and self._is_started()
         kept = resume_overrides(arguments) if resume else []
-        if was_started and resume and arguments:
-            _log(f"Resuming {self._run} with its stored configuration and the overrides. {arguments[0]} is ignored.")
+        if was_started and resume and (config := config_argument(arguments)):
+            _log(f"Resuming {self._run} with its stored configuration and the overrides. {config} is ignored.")
         attempt, is_first, reached, missing_since = 0, True, self._latest_checkpoint(), None
         while True:
             code = self._run_child(
@@ -257,17 +267,9 @@ class Supervisor:
         return True
 
 
-def ancestors(pid: int) -> list[int]:
-    """Return the process IDs of a local process's parent, grandparent and so on."""
-    found: list[int] = []
-    while pid > 1:
-        try:
-            stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-        except OSError:
-            break
-        pid = int(stat.rpartition(")")[2].split()[1])
-        found.append(pid)
-    return found
+def _ancestors() -> frozenset[int]:
+    """Return the process IDs of this process's parent, grandparent and so on."""
+    return frozenset(parent.pid for parent in psutil.Process().parents())
 
 
 def _die_with_parent() -> Callable[[], None]:

@@ -16,10 +16,11 @@ from quorum.configs.identity import is_path_setting
 from quorum.configs.load import find_file, preset_names, read_tree
 from quorum.configs.reward_sections import is_file_source, source_of
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import changed, flattened
+from quorum.configs.sections import changed
 from quorum.data.prepare.write import prepared_paths
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, join_names
+from quorum.utils.trees import flattened
 
 from ..setup.checks.database_checks import database_paths
 from .upload import Upload, matching_files, select_upload
@@ -58,7 +59,7 @@ def _format_mib(size: float) -> str:
     return f"{size / (1 << 20):.1f} MiB"
 
 
-def check_needed_files(config: RunConfig, source: str, working_dir: Path, excludes: Sequence[str] = ()) -> None:
+def check_needed_files(config: RunConfig, source: str | None, working_dir: Path, excludes: Sequence[str] = ()) -> None:
     """Raise ConfigError if a file that the run needs would be missing from the directory sent to the cluster.
 
     Only relative paths to existing local files are checked. An absolute path may exist only on the cluster's nodes, and
@@ -93,7 +94,7 @@ def check_needed_files(config: RunConfig, source: str, working_dir: Path, exclud
         raise ConfigError(problems)
 
 
-def named_paths(config: RunConfig, source: str, working_dir: Path) -> list[str]:
+def named_paths(config: RunConfig, source: str | None, working_dir: Path) -> list[str]:
     """Return the relative paths and globs in `working_dir` that a configuration names, in any setting or option."""
     inputs = [path for _, path in (*_config_files(source, working_dir), *_input_paths(config, working_dir))]
     globs = [path for path in inputs if not os.path.isabs(path) and matching_files(working_dir, path)]
@@ -120,10 +121,10 @@ def _may_name_folder(setting: str, value: str) -> bool:
     return any(part.endswith("options") for part in setting.split("."))
 
 
-def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:
+def _config_files(source: str | None, working_dir: Path) -> Iterator[tuple[str, str]]:
     """Yield (description for error messages, path) for the configuration file and for each file that it extends."""
     label = "The job"
-    while source not in preset_names():
+    while source is not None and source not in preset_names():
         yield label, source
         parent = read_tree(find_file(working_dir / source))[0].get("extends", "")
         if Path(parent).suffix not in (".yaml", ".yml"):

@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 from quorum.configs.identity import STEERABLE, is_path_setting
 from quorum.configs.load import given_value, load_config, preset_values, read_places
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import Plugin, Section, changed, flattened, without_settings
+from quorum.configs.sections import Plugin, Section, changed, without_settings
 from quorum.errors import ConfigError, DataError, join_names
 from quorum.registry import Registry
 from quorum.utils.ray_job import is_ray_job
+from quorum.utils.trees import flattened
 
 from .choice_files import read_choices
 from .input_record import with_recorded_commit

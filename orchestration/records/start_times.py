@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from quorum.utils.storage import write_atomic
 
@@ -109,10 +110,6 @@ def read_start(directory: Path) -> Mapping[str, Any]:
 
 
 def _process_age() -> float:
-    """Return the seconds since this process started, or 0 if the operating system does not report it."""
-    try:
-        ticks = float(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
-        age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    except (OSError, IndexError, ValueError, AttributeError):
-        return 0.0
-    return max(0.0, age)
+    """Return the seconds since this process started."""
+    since_boot = psutil.Process().create_time() - psutil.boot_time()  # Both count from the same, rounded boot time.
+    return float(time.clock_gettime(time.CLOCK_BOOTTIME) - since_boot)

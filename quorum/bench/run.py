@@ -75,7 +75,12 @@ class Layout:
 
 
 def measure(
-    config: str, overrides: Sequence[str], samplers: Sequence[int], steps: int, warm_up: int, keep: Path | None = None
+    config: str | None,
+    overrides: Sequence[str],
+    samplers: Sequence[int],
+    steps: int,
+    warm_up: int,
+    keep: Path | None = None,
 ) -> Figures:
     """Benchmark a configuration, and return the measurements and advice that `quorum bench run` prints.
 

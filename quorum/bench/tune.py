@@ -185,7 +185,7 @@ class Tuner:
 
 
 def tune(
-    config: str, overrides: Sequence[str], steps: int, warm_up: int, budget: float, keep: Path | None = None
+    config: str | None, overrides: Sequence[str], steps: int, warm_up: int, budget: float, keep: Path | None = None
 ) -> Figures:
     """Tune a configuration for at most `budget` minutes. The other arguments are those of `run.measure`.
 

@@ -11,7 +11,7 @@ from typing import Any
 from quorum.configs.choices import Choice
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.configs.sections import changed, flattened
+from quorum.configs.sections import changed
 from quorum.learner.micro_batches import micro_batch_tokens
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.cluster.resources import ResourcePlan, make_plan
@@ -28,6 +28,7 @@ from quorum.orchestration.planning.fit_suggestions import (
 from quorum.orchestration.planning.kv_cache import KvCache
 from quorum.orchestration.planning.memory import GIB
 from quorum.orchestration.planning.shape import ModelShape, find_device
+from quorum.utils.trees import flattened
 
 from ..errors import ResourceError
 from ..host.machine import memory_bytes

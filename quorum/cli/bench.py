@@ -17,7 +17,7 @@ from ..errors import ConfigError
 from ..utils.outputs import has_keys, has_text, require_empty, require_replaceable
 from ..utils.progress import Heartbeat
 from ..utils.terminal import print_escaped, print_status
-from .common import DEFAULTS_PRESET, Data, Gpus, split_arguments
+from .common import Data, Gpus, split_arguments
 from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
 if TYPE_CHECKING:
@@ -278,7 +278,6 @@ def _resolve_run(
             "`quorum bench run` needs a preset name, a YAML file or --model and --data, as in "
             "`quorum bench run my.yaml --samplers 1,2`."
         )
-    config = config or DEFAULTS_PRESET
     overrides += [] if seed is None else [f"run.seed={seed}"]
     complete = {**options, "config": config}
     model, data, gpus = map(complete.pop, INPUTS)
@@ -342,6 +341,7 @@ def _run_as_job(options: Mapping[str, Any], flags: list[str], keep: Path | None,
     from quorum.orchestration.jobs.client import Jobs
     from quorum.orchestration.jobs.following import run_command_as_job
     from quorum.orchestration.jobs.submissions import arguments_on_cluster
+    from quorum.orchestration.jobs.supervisor import config_argument
     from quorum.orchestration.jobs.upload_checks import named_paths
 
     config, overrides = options["config"], options["overrides"]
@@ -350,7 +350,7 @@ def _run_as_job(options: Mapping[str, Any], flags: list[str], keep: Path | None,
         raise ConfigError(f"With --address, --keep names a folder on the cluster. Give an absolute path, not {keep}.")
     loaded = load_run_config(config, overrides)
     arguments = arguments_on_cluster(loaded, config, overrides, working_dir, runtime_env)
-    named = [] if working_dir is None else named_paths(loaded, arguments[0], working_dir)
+    named = [] if working_dir is None else named_paths(loaded, config_argument(arguments), working_dir)
     words = ["bench", RUN, *arguments, "--chart", NO_CHART]
     words += ["--steps", str(options["steps"]), "--warm-up", str(options["warm_up"]), *flags]
     words += [] if keep is None else ["--keep", str(keep)]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from typing import Annotated
 
 import typer
+
+from quorum.orchestration.jobs.supervisor import config_argument
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, or the name of a run under runs/.")]
 AnyRun = Annotated[
@@ -43,14 +44,10 @@ Data = Annotated[
     ),
 ]
 
-DEFAULTS_PRESET = "auto"
-"""The preset that adds nothing to the defaults."""
-
 
 def split_arguments(config: str | None, overrides: Sequence[str] | None) -> tuple[str | None, list[str]]:
     """Return (CONFIG, overrides). CONFIG is optional, so the first positional argument may already be an override."""
     words = list(overrides or ())
-    # `Path.is_file` would raise an error for an override that is longer than a file name can be.
-    if config is not None and "=" in config and not os.path.isfile(config):
+    if config is not None and config_argument([config]) is None:
         return None, [config, *words]
     return config, words

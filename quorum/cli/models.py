@@ -11,7 +11,7 @@ from ..errors import ConfigError
 from ..utils.result_line import print_result_line
 from ..utils.run_names import unique_name
 from ..utils.terminal import print_escaped
-from .common import DEFAULTS_PRESET, Overrides, Prompts
+from .common import Overrides, Prompts
 
 MANY_UNANSWERED = 0.1
 """`quorum eval` warns that its scores are unreliable if at least this fraction of completions has no answer."""
@@ -158,8 +158,8 @@ def probe(
         typer.Argument(help="Setting overrides as section.field=value, for example learner.learning_rate=1e-6."),
     ] = None,
     preset: Annotated[
-        str, typer.Option(help="Preset or YAML file that you plan to use for the full run.")
-    ] = DEFAULTS_PRESET,
+        str | None, typer.Option(help="Preset or YAML file that you plan to use for the full run, if any.")
+    ] = None,
     steps: Annotated[
         int | None,
         typer.Option(

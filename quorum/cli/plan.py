@@ -12,7 +12,7 @@ import typer
 
 from ..errors import ConfigError
 from ..utils.terminal import print_escaped, print_status
-from .common import DEFAULTS_PRESET, Data, Model, split_arguments
+from .common import Data, Model, split_arguments
 
 if TYPE_CHECKING:
     from quorum.configs.choices import Choice
@@ -105,7 +105,8 @@ def plan(
     config, overrides = split_arguments(config, overrides)
     if config is None and model is None and not overrides:
         raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --model and --data.")
-    config = config or DEFAULTS_PRESET
+    if config is None:
+        overrides.insert(0, "run.dir=runs/plan")  # The setting is required, although a plan writes nothing.
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.planning.fit_suggestions import Hardware
     from quorum.orchestration.planning.shape import find_device
@@ -210,7 +211,7 @@ def _load_rates(source: str) -> Rates:
         ) from error
 
 
-def _print_machine(config: str, overrides: Sequence[str]) -> None:
+def _print_machine(config: str | None, overrides: Sequence[str]) -> None:
     """Print the memory and disk that a CPU run would need on this machine."""
     from quorum.configs.choices import describe_choices
     from quorum.orchestration.setup.checked_run import check_run

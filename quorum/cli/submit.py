@@ -15,7 +15,7 @@ import typer
 
 from ..errors import ConfigError, ResourceError
 from ..utils.terminal import format_table, print_escaped, shell_quote
-from .common import DEFAULTS_PRESET, Address, Data, Gpus, Model, split_arguments
+from .common import Address, Data, Gpus, Model, split_arguments
 
 if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission
@@ -103,7 +103,6 @@ def submit(
     config, overrides = split_arguments(config, overrides)
     if config is None and model is None:
         raise ConfigError("There is nothing to submit. Name a preset or a YAML file, or pass --model and --data.")
-    config = config or DEFAULTS_PRESET
     wanted = submission_from_config(
         config,
         with_options(

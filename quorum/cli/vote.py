@@ -80,7 +80,7 @@ def vote(
     ttrl_compat.
 
     You can override the rule's own options and any field of voting.elect, voting.batch or voting.train. You can also
-    override the settings `extractor`, `equivalence`, `truncated` and `ineligible`. Use a dot for nested settings, as in
+    override the settings `extractor`, `equivalence` and `truncated`. Use a dot for nested settings, as in
     elect.denominator, gate.max_agreement or equivalence.float_rounding. Values are YAML, and a comma inside brackets or
     quotes is part of the value.
 

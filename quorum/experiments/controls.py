@@ -49,7 +49,7 @@ VOTE = "vote"
 
 EXPORT_LAST = "checkpoint.export=last"
 """The arms are compared by their last weights, so Quorum must not choose to stop or select."""
-_KEPT_VOTING = ("extractor", "truncated", "ineligible", "equivalence", "columns", "train", "service", "alarms")
+_KEPT_VOTING = ("extractor", "truncated", "equivalence", "columns", "train", "service", "alarms")
 """The `voting` settings that a control keeps, because they do not decide which completions are reinforced.
 
 A control resets every other `voting` setting to its default, including any setting that is added later.

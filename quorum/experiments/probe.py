@@ -347,7 +347,7 @@ def run_trial(
     num_steps: int | None,
     num_prompts: int,
     out: str | Path,
-    preset: str,
+    preset: str | None,
     overrides: Sequence[str] = (),
     live: bool | None = None,
 ) -> TrialResult:
@@ -361,7 +361,7 @@ def run_trial(
         num_prompts: the number of prompts to evaluate on, taken from the start of `data`. The majority is checked on
             up to this many prompts with ground truth, wherever they are in `data`.
         out: the run directory to create.
-        preset: the preset or YAML file that the full run would use.
+        preset: the preset or YAML file that the full run would use, if any.
         overrides: settings to override, each as `section.field=value`.
         live: whether to show the live display. With None, it is shown if the output is a terminal.
 

@@ -54,7 +54,7 @@ DEFAULT_PRESET = "eval"
 
 
 def config_for(
-    model: str, data: str, out: str | Path, preset: str, overrides: Sequence[str], *, is_evaluated: bool = False
+    model: str, data: str, out: str | Path, preset: str | None, overrides: Sequence[str], *, is_evaluated: bool = False
 ) -> RunConfig:
     """Build the run configuration for `quorum eval`, `label` or `probe` from a preset, then apply `overrides`.
 

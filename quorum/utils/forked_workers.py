@@ -9,8 +9,9 @@ import socket
 import subprocess
 import sys
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
+
+import psutil
 
 from ..host.machine import copy_environment
 from .fork_server import CONTROL, FORK, REAP, REPLY
@@ -113,7 +114,7 @@ class Worker:
     """The `time.monotonic` time by which the worker's next result is due."""
     is_asleep: bool = False
     """Whether the worker is considered blocked because its result did not arrive by `wall_deadline`."""
-    cpu_ticks_seen: int = 0
+    cpu_seconds_seen: float = 0.0
     next_look: asyncio.TimerHandle | None = None
 
     def is_dead(self) -> bool:
@@ -128,8 +129,8 @@ class Worker:
     def used_cpu(self) -> bool:
         """Return whether the worker used CPU time since the last call. This tells a slow job from a blocked one."""
         try:
-            fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        except OSError:
+            times = psutil.Process(self.pid).cpu_times()
+        except psutil.Error:
             return False
-        before, self.cpu_ticks_seen = self.cpu_ticks_seen, int(fields[11]) + int(fields[12])
-        return self.cpu_ticks_seen > before
+        before, self.cpu_seconds_seen = self.cpu_seconds_seen, times.user + times.system
+        return bool(self.cpu_seconds_seen > before)

@@ -109,7 +109,7 @@ def compare_layouts(config: RunConfig, planner: Planner, seeds: range) -> dict[s
 def compare_auto(work: RunConfig, planner: Planner, seeds: range) -> dict[str, Median]:
     """Simulate the defaults on the batch of `work`, when it only fits the memory and with its chosen layout."""
     shape, hardware = planner.shape, planner.hardware
-    config = load_run_config("auto", ["model.path=unused", "data.train.0.path=unused.jsonl"])
+    config = load_run_config(None, ["run.dir=unused", "model.path=unused", "data.train.0.path=unused.jsonl"])
     draft = Draft(changed(config, {name: attrgetter(name)(work) for name in WORK}), Machine.of(hardware))
     draft.limit = gpu_limit(shape, hardware, "train")  # The simulated model has no files.
     choose_gpu_layout(draft)

@@ -89,7 +89,7 @@ def run_steps(job: Job, root: Path, overrides: list[str]) -> list[Mark]:
 
     open_stack = partial(open_actors, job, root / "clock")
     settings += [f"run.dir={root / 'run'}", *overrides]
-    quorum.train("auto", settings, live=False, open_stack=open_stack, callbacks=[mark])
+    quorum.train(None, settings, live=False, open_stack=open_stack, callbacks=[mark])
     return marks
 
 

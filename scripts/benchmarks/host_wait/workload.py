@@ -24,7 +24,7 @@ CHARACTERS_PER_TOKEN = 3
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A colocated run of Qwen2.5 on H100 GPUs. The values are fixed at those that `quorum plan auto` gave in 0.7."""
+    """A colocated run of Qwen2.5 on H100 GPUs. The values are fixed at those that `quorum plan` gave in 0.7."""
 
     num_gpus: int
     num_samplers: int

@@ -19,7 +19,6 @@ import yaml
 from quorum.configs.identity import is_path_setting
 from quorum.configs.load import follows_other_rules, load_config, plugin_fields
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import flattened
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.migration import REMOVED_SETTINGS, RULES, migrated_config
 from quorum.orchestration.config_loader import registries
@@ -29,6 +28,7 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
+from quorum.utils.trees import flattened
 from tests.support.stored_run import extract
 
 DATA = Path(__file__).parents[2] / "data"

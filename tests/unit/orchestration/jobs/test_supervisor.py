@@ -9,11 +9,11 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from quorum.configs.load import load_config
 from quorum.orchestration.jobs import prestop, supervisor
-from quorum.orchestration.jobs.supervisor import ancestors
 from quorum.orchestration.records.remote_copy import RemoteCopy
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from quorum.orchestration.records.store import Store
@@ -243,7 +243,7 @@ def test_prestop_hook_finds_only_supervisors(tmp_path: Path) -> None:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     shell = subprocess.Popen(["sh", "-c", command], cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True)
     assert shell.stdout is not None and shell.stdout.readline() == "ready\n"
-    (found,) = [pid for pid in prestop.supervisors() if shell.pid in ancestors(pid)]
+    (found,) = [pid for pid in prestop.supervisors() if psutil.Process(shell.pid) in psutil.Process(pid).parents()]
     os.kill(found, signal.SIGTERM)
     assert shell.communicate(timeout=SECONDS)[0] == "ended by 143\n"
 

@@ -1,2 +1,0 @@
-# Quorum's defaults, with runs/stable as the directory. They limit the size of each update.
-run: {dir: runs/stable}
