@@ -247,6 +247,11 @@ def needs_reference(section: KLSection) -> bool:
     return section.coefficient > 0 or section.measure
 
 
+def keeps_logit_gradient(section: LearnerSection) -> bool:
+    """Return whether the fused output layer computes its logits only once. See `FusedHead.keeps_gradient`."""
+    return section.fused_kernels and not section.gradient_checkpointing and not section.entropy_coefficient
+
+
 class KLSample(NamedTuple):
     """The completions that the model runs on again after an update, to measure the update's KL divergence."""
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterator, MutableMapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorum.host.gpu_environment import ALLOCATOR_VARIABLES, EXPANDABLE_SEGMENTS, drop_expandable_segments
 from quorum.host.machine import memory_bytes, trim_heap
 
 if TYPE_CHECKING:
     import torch
+    from numpy.typing import NDArray
     from torch import Tensor, nn
 
 
@@ -96,6 +97,13 @@ def configure_allocator(device: str, environ: MutableMapping[str, str], *, is_sh
         environ[ALLOCATOR_VARIABLES[0]] = EXACT_PINNED if is_shared else f"{EXPANDABLE_SEGMENTS}:True,{EXACT_PINNED}"
 
 
+def to_device(array: NDArray[Any], device: torch.device) -> Tensor:
+    """Copy `array` to `device` without waiting for the queued kernels, so that the host stays ahead of a GPU."""
+    import torch
+
+    return torch.from_numpy(array).to(device, non_blocking=True)
+
+
 def make_deterministic(device: str) -> None:
     """Make gradients on a CPU bitwise reproducible, even with several threads. On a GPU, do nothing.
 
@@ -157,6 +165,7 @@ def free_bytes(device: str) -> int | None:
 VARLEN_ATTENTION = "torch's variable-length attention"
 FLOAT32_LOGITS = "the float32 output layer"
 LIGER = "Liger's layers"
+COMPILED_LAYERS = "the compiled decoder layers"
 COMPILED_HEAD = "the compiled log-probability kernel"
 FLASH_ATTENTION = "FlashAttention 4"
 DELTA_RULE = "the delta rule of flash-linear-attention"

@@ -123,7 +123,8 @@ def _sent_weights(models: LearnerModels, dtype: str) -> Iterator[None]:
             parameter, own = replaced.pop()
             parameter.data = own
 
-    with adapters_disabled(models.model), ExitStack() as hooks:
+    # Compiled layers would ignore the hooks.
+    with adapters_disabled(models.model), torch.compiler.set_stance("force_eager"), ExitStack() as hooks:
         for layer in models.model.modules():
             # These hooks run inside those of ZeRO-3, which gather a layer's weights and release them.
             hooks.enter_context(layer.register_forward_pre_hook(replace_weights))

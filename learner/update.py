@@ -24,7 +24,7 @@ from quorum.types import RolloutGroup
 
 from .algorithms import ALGORITHMS, Algorithm
 from .batching import RankBatchPlan, StepSums, StepTable, UpdateShare, token_weights
-from .devices import CRITICAL_MEMORY_FRACTION, trim_heap_if_short
+from .devices import CRITICAL_MEMORY_FRACTION, to_device, trim_heap_if_short
 from .expert_metrics import ExpertMetrics
 from .micro_batches import Row, RowKey
 from .model.attention import data_group
@@ -419,7 +419,7 @@ class Updater:
         return self._on_device(batch.joined(step.arrays[name]))
 
     def _on_device(self, array: NDArray[Any]) -> Tensor:
-        return torch.from_numpy(array).to(self.device)
+        return to_device(array, self.device)
 
 
 def _require_routes(rows: Iterable[Row], groups: Mapping[int, RolloutGroup]) -> None:

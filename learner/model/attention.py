@@ -83,7 +83,7 @@ def _with_margins(
     parts = [np.r_[missing, context][-width - length :] for length, context in zip(lengths, contexts, strict=True)]
     margins_before = np.repeat(np.arange(1, len(lengths) + 1), lengths)
     own = np.arange(sum(lengths)) + width * margins_before
-    return torch.from_numpy(np.concatenate(parts)).to(device), torch.from_numpy(own).to(device)
+    return devices.to_device(np.concatenate(parts), device), devices.to_device(own, device)
 
 
 class Packing:
@@ -108,12 +108,12 @@ class Packing:
         """For each sequence, the index of the sequence that it continues, or -1."""
         self.pasts = tuple(len(context) - length for context, length in zip(contexts, lengths, strict=True))
         """For each sequence, the length of the shared prefix (usually a prompt) that precedes it, or 0."""
-        positions = [torch.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
-        self.positions = torch.cat(positions).unsqueeze(0).to(device)
+        positions = [np.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
+        self.positions = devices.to_device(np.concatenate(positions)[None], device)
         """[1, T] position ID of each token. If a prompt is packed once for several completions, each completion's
         positions start where that prompt's positions end.
         """
-        self.bounds = torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).to(device)
+        self.bounds = devices.to_device(np.cumsum([0, *lengths], dtype=np.int32), device)
         """The offset at which each sequence starts, then the total length. Lengths (3, 2) give [0, 3, 5]."""
         self.keys = Keys.of(contexts, device) if any(self.pasts) else None
         """The indices for copying a shared prefix's keys and values to every sequence that continues the prefix.
@@ -173,7 +173,7 @@ class Keys(NamedTuple):
         counts = np.bincount(tokens)
         bounds = np.cumsum([0, *map(len, contexts)], dtype=np.int32)
         arrays = (tokens, np.argsort(tokens, kind="stable"), np.cumsum(counts) - counts, bounds)
-        return cls(*(torch.from_numpy(array).to(device) for array in arrays))
+        return cls(*(devices.to_device(array, device) for array in arrays))
 
     def of_row(self, states: Tensor) -> Tensor:
         """Copy the keys or values of each shared prefix in front of every sequence that continues the prefix.

@@ -10,7 +10,6 @@ same module calls, so the number of chunks may differ between micro-batches and 
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +18,7 @@ import torch
 from torch import Tensor
 
 from .. import devices
+from .compiled import compiled
 from .logit_transform import IDENTITY, LogitTransform, soft_cap
 
 
@@ -72,14 +72,7 @@ def compile_rowwise(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
     Every tensor argument of `function` must have one row per token. The compilation happens in the first call.
     """
-    # Ranks set TORCHDYNAMO_DISABLE so that other libraries compile nothing. Only the call to torch.compile reads it.
-    disabled = os.environ.pop("TORCHDYNAMO_DISABLE", None)
-    try:
-        # Without "deterministic", torch would choose a kernel by timing, and rounding could differ between runs.
-        compiled = torch.compile(function, options={"compile_threads": 1, "deterministic": True})
-    finally:
-        if disabled is not None:
-            os.environ["TORCHDYNAMO_DISABLE"] = disabled
+    fused = compiled(function)
 
     def call(logits: Tensor, *rest: Any) -> Tensor:
         if len(logits) < 2:  # torch would compile separate kernels for 0 and 1 rows.
@@ -90,7 +83,7 @@ def compile_rowwise(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
             if isinstance(one, Tensor):
                 torch._dynamo.maybe_mark_dynamic(one, 0)
         with torch.autocast(logits.device.type, enabled=False):
-            return compiled(*arguments)
+            return fused(*arguments)
 
     return call
 
@@ -106,6 +99,8 @@ class FusedHead:
     """`token_statistics`, or a compiled version of it."""
     gradient: Callable[..., Tensor] = logit_gradient
     """`logit_gradient`, or a compiled version of it."""
+    keeps_gradient: bool = False
+    """Whether the logits are computed only once, which takes more memory. The entropy then has no gradient."""
 
     def __call__(self, hidden: Tensor, weight: Tensor, targets: Tensor, transform: LogitTransform = IDENTITY) -> Tensor:
         """Return [N, 3] float32 scores: the log-probability of each target, the entropy and the self-certainty.
@@ -115,7 +110,8 @@ class FusedHead:
         """
         kind = hidden.device.type
         dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else hidden.dtype
-        scores: Tensor = _ChunkedScores.apply(hidden.to(dtype), weight, targets, self, transform)
+        function = _KeptGradientScores if self.keeps_gradient and torch.is_grad_enabled() else _ChunkedScores
+        scores: Tensor = function.apply(hidden.to(dtype), weight, targets, self, transform)
         return scores
 
     def chunks(self, *tensors: Tensor) -> list[tuple[Tensor, ...]]:
@@ -161,9 +157,54 @@ class _ChunkedScores(torch.autograd.Function):
             grad = head.gradient(ctx.logits, *per_token, ctx.temperature, hidden.dtype, ctx.cap)
             ctx.logits = None
             hidden_grads.append(grad @ matrix)
-            if weight_grad is not None and weight_grad.dtype == grad.dtype:
-                torch.addmm(weight_grad, grad.T, rows, out=weight_grad)
-            elif weight_grad is not None:  # Under autocast, the chunks are summed in float32.
-                weight_grad += grad.T @ rows
+            _add_product(weight_grad, grad.T, rows)
             del grad
         return torch.cat(hidden_grads[::-1]), weight_grad, None, None, None
+
+
+class _KeptGradientScores(torch.autograd.Function):
+    """The passes of a `FusedHead` that never recomputes logits.
+
+    The forward pass keeps the gradient of each log-probability with respect to its logits, which in half precision is
+    half as large as the logits. The backward pass scales the hidden states instead of that much wider matrix.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, head: FusedHead, transform: LogitTransform
+    ) -> Tensor:
+        temperature = head.temperature / transform.scale
+        matrix = weight.to(hidden.dtype)
+        of_logprob = hidden.new_zeros(len(hidden), 3, dtype=torch.float32)
+        of_logprob[:, 0] = 1
+        scores, grads = [], []
+        for rows, chunk_targets, upstream in head.chunks(hidden, targets, of_logprob):
+            logits = _logits(rows, matrix)
+            statistics = head.statistics(logits, chunk_targets, temperature, transform.cap)
+            grad = head.gradient(logits, chunk_targets, statistics, upstream, temperature, hidden.dtype, transform.cap)
+            del logits  # Free this chunk before allocating the next.
+            scores.append(statistics[:, :3])
+            grads.append(grad)
+        ctx.head = head
+        ctx.save_for_backward(hidden, weight, *grads)
+        return torch.cat(scores)
+
+    @staticmethod
+    def backward(ctx: Any, upstream: Tensor) -> tuple[Tensor, Tensor | None, None, None, None]:
+        hidden, weight, *grads = ctx.saved_tensors
+        matrix = weight.to(hidden.dtype)
+        factors = upstream[:, :1]
+        scaled = (hidden * factors).to(hidden.dtype)
+        weight_grad = torch.zeros_like(weight) if ctx.needs_input_grad[1] else None
+        for grad, (rows,) in zip(grads, ctx.head.chunks(scaled), strict=True):
+            _add_product(weight_grad, grad.T, rows)
+        hidden_grad = torch.cat([grad @ matrix for grad in grads])
+        return hidden_grad.mul_(factors), weight_grad, None, None, None
+
+
+def _add_product(total: Tensor | None, left: Tensor, right: Tensor) -> None:
+    """Add `left @ right` to `total`, which is None for a frozen weight."""
+    if total is not None and total.dtype == left.dtype:
+        torch.addmm(total, left, right, out=total)
+    elif total is not None:  # Under autocast, the chunks are summed in float32.
+        total += left @ right

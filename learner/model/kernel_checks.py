@@ -14,6 +14,7 @@ from quorum.errors import LearnerError
 from .. import devices
 from . import attention
 from .attention import AttentionShape, Packing
+from .compiled import compile_layers
 from .deferred import is_deferred, read_values
 from .head import FusedHead
 from .logit_transform import IDENTITY, LogitTransform
@@ -57,6 +58,7 @@ ROUNDING_FACTOR, MIN_MODEL_TOLERANCE = 3.0, 1e-3
 
 A fixed limit would not work, because the rounding errors of bfloat16 differ widely between models.
 """
+WARM_UP_LENGTHS = (1000,) * 8
 CHECKED_VOCABULARY = 1024
 """The number of rows that the checked copy keeps of the embedding and the output layer."""
 CHECKED_ELEMENTS = 1 << 16
@@ -85,10 +87,14 @@ class ModelCheck:
 
     def errors(self, kernel: str) -> dict[str, float]:
         """Return the relative error of each result against float32, with only the kernel named `kernel` in use."""
-        sample = self._copy()
+        sample, kernels = self._copy(), [kernel]
         if kernel == devices.LIGER:
             devices.apply_liger(sample.model)
-        found = self._results(sample, kernels=(kernel,))
+        if kernel == devices.COMPILED_LAYERS:
+            compile_layers(sample.model)
+            self._warm_up(sample)
+            kernels.append(devices.VARLEN_ATTENTION)  # The plain attention's output would need another compilation.
+        found = self._results(sample, kernels)
         return {name: _relative_error(found[name], expected) for name, expected in self._expected.items()}
 
     def __call__(self, kernel: str) -> None:
@@ -96,6 +102,16 @@ class ModelCheck:
         for name, error in self.errors(kernel).items():
             if not error <= (limit := ROUNDING_FACTOR * self.rounding_errors[name] + MIN_MODEL_TOLERANCE):
                 raise LearnerError(f"The relative error of the {name} is {error:.2g}, but the limit is {limit:.2g}.")
+
+    def _warm_up(self, sample: Policy) -> None:
+        """Run `sample` on a long row with and without gradients, because the compiler tunes for its first input."""
+        tokens = torch.zeros(1, sum(WARM_UP_LENGTHS), dtype=torch.long, device=self._device)
+        scored = tokens[0, :2]
+        logprobs, _ = sample(tokens, WARM_UP_LENGTHS, scored, scored)
+        logprobs.sum().backward()
+        sample.zero_grad()
+        with torch.no_grad():
+            sample(tokens, WARM_UP_LENGTHS, scored, scored)
 
     def _copy(self) -> Policy:
         """Return a copy of the policy on the device, with only its first layers and the start of its vocabulary.
@@ -211,6 +227,8 @@ def check_head(
         found = head(inputs[0], inputs[1], targets, transform)[:, :2]
         for column, name in enumerate(("log-probabilities", "entropies")):
             _compare(name, found[:, column], expected[:, column], FLOAT32_TOLERANCE)
+        if head.keeps_gradient:
+            upstream[:, 1] = 0
         _compare_gradients(found, expected, inputs, upstream)
 
 

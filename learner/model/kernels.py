@@ -18,13 +18,23 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from quorum.configs.schema import RunConfig
+from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.errors import first_line
 
 from .. import devices, memory
-from ..devices import COMPILED_HEAD, DELTA_RULE, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
+from ..batching import keeps_logit_gradient
+from ..devices import (
+    COMPILED_HEAD,
+    COMPILED_LAYERS,
+    DELTA_RULE,
+    FLASH_ATTENTION,
+    FLOAT32_LOGITS,
+    LIGER,
+    VARLEN_ATTENTION,
+)
 from . import attention
 from .attention import AttentionShape, Packing
+from .compiled import can_compile_layers, compile_layers
 from .head import FusedHead, compile_rowwise, logit_gradient, token_statistics
 from .kernel_checks import ModelCheck, check_attention, check_head
 from .layer_memory import layer_memory_of
@@ -61,23 +71,32 @@ def select_kernels(policy: Policy, config: RunConfig, device: str, on_check: Cal
         VARLEN_ATTENTION: attention_shapes(policy) != [],
         FLOAT32_LOGITS: policy.compute_dtype == torch.bfloat16,
         DELTA_RULE: policy.compute_dtype == torch.bfloat16 and has_delta_rule(policy.model),
+        COMPILED_LAYERS: compiles_layers(config.learner) and can_compile_layers(policy.model),
         LIGER: config.learner.fused_kernels,
     }
     used = []
     for name in filter(wanted.get, wanted):
         on_check()
-        if _passes(name, device, functools.partial(checks[0], name)):
+        is_replaced = name == LIGER and COMPILED_LAYERS in used
+        if not is_replaced and _passes(name, device, functools.partial(checks[0], name)):
             used.append(name)
+    if COMPILED_LAYERS in used:
+        compile_layers(policy.model)
     if LIGER in used and not devices.apply_liger(policy.model):
         used.remove(LIGER)
     on_check()
-    if config.learner.fused_kernels and enable_fused_head(policy, device):
+    if config.learner.fused_kernels and enable_fused_head(policy, device, keeps_logit_gradient(config.learner)):
         used.append(COMPILED_HEAD)
     on_check()
     if config.learner.fused_kernels and config.learner.flash_attention_4 and enable_flash_attention(policy, device):
         used.append(FLASH_ATTENTION)
     if used:
         logger.info("These kernels passed their checks and are in use: %s.", ", ".join(used))
+
+
+def compiles_layers(section: LearnerSection) -> bool:
+    """Return whether the settings allow compiled layers. Recomputation and ZeRO-3 run their own code in each layer."""
+    return section.fused_kernels and not section.gradient_checkpointing and section.stage < 3
 
 
 def _passes(name: str, device: str, check: Callable[[], None]) -> bool:
@@ -102,12 +121,12 @@ def _passes(name: str, device: str, check: Callable[[], None]) -> bool:
     return False
 
 
-def enable_fused_head(policy: Policy, device: str) -> bool:
+def enable_fused_head(policy: Policy, device: str, keeps_gradient: bool = False) -> bool:
     """Give `policy` the compiled output layer if that layer passes its check, and return whether it did."""
     transform = policy.logit_transform
     if transform is None or not policy.can_fuse_head or FLOAT32_LOGITS in devices.disabled_kernels:
         return False
-    head = FusedHead(policy.temperature, policy.max_chunk)
+    head = FusedHead(policy.temperature, policy.max_chunk, keeps_gradient=keeps_gradient)
 
     def compile_and_check() -> None:
         nonlocal head

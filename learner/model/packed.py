@@ -20,6 +20,7 @@ from transformers.masking_utils import eager_mask
 
 from quorum.types import Completion, RolloutGroup, Routes
 
+from ..devices import to_device
 from ..micro_batches import MicroBatch, Row, RowKey, Segment, with_copies
 from .attention import (
     KINDS,
@@ -274,7 +275,7 @@ class Collated:
         if not any(row.copies for row in self.micro_batch):
             return values
         indices = _join(list(self.split(np.arange(len(self.targets))).values()), np.int64)
-        return values[torch.from_numpy(indices).to(values.device)]
+        return values[to_device(indices, values.device)]
 
     def split(self, values: NDArray[Any]) -> TokenArrays:
         """Split per-token values [N] into one array per completion. Identical completions get the same values."""

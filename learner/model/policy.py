@@ -369,7 +369,7 @@ class Forward:
 
     def _run(self, batch: Collated, **options: bool) -> tuple[Tensor, ...]:
         row, positions, targets = (
-            torch.from_numpy(array).to(self._device) for array in (batch.input_ids, batch.positions, batch.targets)
+            devices.to_device(array, self._device) for array in (batch.input_ids, batch.positions, batch.targets)
         )
         num_chunks = self.policy.num_chunks(batch.row_tokens, row.device.type)
         if groups() is None:

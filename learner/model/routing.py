@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 from quorum.errors import LearnerError
 
+from ..devices import to_device
 from .experts import ExpertCounts, expert_counts, find_routers
 from .packed import NO_ROUTE, Collated, layer_tokens
 
@@ -111,7 +112,7 @@ class Routing:
         tokens = layer_tokens(self.model, batch)
         routes = batch.routes[tokens]
         routes[tokens < 0] = NO_ROUTE
-        return torch.from_numpy(routes).to(device).unbind(1)
+        return to_device(routes, device).unbind(1)
 
     def _route(
         self, index: int, forward: Callable[..., Any], replayed: Tensor | None, *args: Any, **kwargs: Any

@@ -1,6 +1,6 @@
 """Starts and stops the Ray actors of a run: samplers, learner ranks and voting workers.
 
-The actors start in parallel. Learner ranks that share GPUs with samplers load their model after those have started.
+The actors start in parallel. Learner ranks that need the GPU memory of samplers load their model once those sleep.
 """
 
 from __future__ import annotations
@@ -317,13 +317,14 @@ def _start_voting(config: RunConfig, plan: ResourcePlan, namespace: str) -> Voti
 def _wait_for_gpus(plan: ResourcePlan, samplers: Future[SamplerPool] | None, seconds: float) -> None:
     """Wait until the ranks may use the GPUs that they share with the starting `samplers`.
 
-    vLLM measures the GPU's free memory while it starts, so the ranks also wait for engines that stay awake.
+    Without a given cache size, vLLM measures the GPU's free memory while it starts. A loading rank would disturb that.
     """
     if samplers is None or not plan.colocate:
         return
-    pool = samplers.result(timeout=seconds + OWN_DEADLINE_MARGIN)
     if plan.engines_sleep:
-        pool.sleep_after_start()
+        samplers.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep_after_start()
+    elif plan.samplers[0].kv_cache_bytes is None:
+        samplers.result(timeout=seconds + OWN_DEADLINE_MARGIN)
 
 
 def _start_learner(

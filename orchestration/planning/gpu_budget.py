@@ -41,6 +41,11 @@ LEARNER_FACTOR, SAFE_LEARNER_FACTOR = 1.2, 1.5
 
 The estimate has been off by up to 12%, and a rank that runs out of memory cannot take any from such an engine.
 """
+AWAKE_CACHE_SHARE = 0.5
+"""An engine stays awake if its cache then holds this fraction of a step's sequences at their maximum length.
+
+Most completions end far below the limit. If they do not, some start later, and the large passes remain efficient.
+"""
 RUNTIME_BYTES = 2.0e9
 """The GPU memory reserved for the CUDA graphs and workspaces of one vLLM worker.
 
@@ -113,9 +118,9 @@ def sampler_memory(
     """Estimate the memory of one engine worker and choose its KV cache size. The GPU has `device_bytes` of memory.
 
     The cache is made large enough for all sequences that the engine generates at once, as far as free memory allows. If
-    a learner rank shares the GPU, the engine stays awake if one step's cache fits beside the training rank and
-    `is_size_certain`. Otherwise it sleeps. If even the resting rank leaves too little cache for one step, the rank is
-    offloaded to the host. Memory limits in `rollout.engine.options` override these choices.
+    a learner rank shares the GPU, the engine stays awake if it fits beside the training rank and `is_size_certain`.
+    Otherwise it sleeps. If even the resting rank leaves too little cache for one step, the rank is offloaded to the
+    host. Memory limits that the user sets in `rollout.engine.options` override these choices.
 
     Safe mode lets vLLM size the cache within a smaller share of the GPU. It avoids offload and sleep where it can.
     """
@@ -139,10 +144,11 @@ def sampler_memory(
         step_cache = min(step_cache, max(SAFE_SEQUENCES * kv.sequence_bytes(longest), least_cache))
     wanted = own_share * device_bytes if own_share and not own_cache else fixed_bytes + (own_cache or step_cache)
     is_automatic = not own_share and not own_cache and not is_safe
+    least_awake = fixed_bytes + max(AWAKE_CACHE_SHARE * step_cache, least_cache) if is_automatic else wanted
     claimed = (own_share or 0.0) * device_bytes  # vLLM starts only if its share is free, even with a smaller cache.
     may_stay_awake = is_colocated(config) and (is_safe or (is_size_certain and not config.cluster.can_grow))
     beside_training = _share_beside_training(config, shape, device_bytes, is_safe=is_safe) if may_stay_awake else 0.0
-    sleeps = max(wanted, claimed) > beside_training * device_bytes
+    sleeps = max(least_awake, claimed) > beside_training * device_bytes
     beside_resting = share_left(config, shape, device_bytes, offloads=False)
     offloads = is_colocated(config) and sleeps and wanted > beside_resting * device_bytes
     share = own_share or share_left(config, shape, device_bytes, offloads=offloads)

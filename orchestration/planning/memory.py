@@ -8,7 +8,13 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements, needs_critic, needs_reference
+from quorum.learner.batching import (
+    MAX_COALESCED_BYTES,
+    bucket_elements,
+    keeps_logit_gradient,
+    needs_critic,
+    needs_reference,
+)
 from quorum.learner.devices import DEVICES
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, micro_batch_tokens, reuse_charge
 from quorum.learner.model.layer_memory import TokenBytes, precision_of
@@ -180,6 +186,9 @@ def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize
     else:
         saved, last_layer, in_layer = sum(each.saved), 0.0, each.temporary
     kept = (saved + each.outside) * load.num_tokens + state * load.num_completion_tokens
+    if on_gpu and keeps_logit_gradient(section):
+        width = HALF if section.precision == "bfloat16" else FLOAT
+        kept += width * shape.vocabulary * load.num_completion_tokens
     scoring, again = _logits(shape, section, load.num_completion_tokens, on_gpu)
     yield Part("activations kept", kept, phase="passes")
     forward = max(each.temporary * load.num_tokens, scoring)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from quorum.configs.schema import RunConfig
-from quorum.learner.batching import needs_critic, needs_reference
+from quorum.learner.batching import keeps_logit_gradient, needs_critic, needs_reference
 from quorum.learner.devices import DEVICES, USABLE_SPARE_SHARE
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens
 from quorum.learner.model.layer_memory import count_kept_layers
@@ -49,7 +49,7 @@ def learner_flops_per_token(
     The count follows these rules:
 
     - `count_flops` gives the forward and backward passes. LoRA's adapters are left out.
-    - The backward pass recomputes all chunks of logits but one.
+    - Unless the output layer keeps its gradient, the backward pass recomputes all chunks of logits but one.
     - A prompt that several completions share runs once per micro-batch.
     - The KL reference model adds one forward pass. So does recomputing the policy's old log-probabilities.
     - PPO's critic adds one forward pass and its own update.
@@ -65,7 +65,9 @@ def learner_flops_per_token(
     body = flops._replace(head=0.0)
     num_chunks = math.ceil(num_completions * mean * shape.vocabulary / DEVICES["cuda"].max_logits)
     update = flops.with_backward(is_lora=section.lora.rank > 0) + ATTENTION_RECOMPUTED * flops.attention
-    update += body.forward * recomputed / shape.layers + flops.head * (1 - 1 / num_chunks)
+    update += body.forward * recomputed / shape.layers
+    if not keeps_logit_gradient(section):
+        update += flops.head * (1 - 1 / num_chunks)
     before = flops.forward * (needs_reference(section.kl) + config.has_policy_pass)
     if needs_critic(section):  # The critic has no logits. It trains all its weights, even with LoRA.
         update += body.with_backward(is_lora=False) + ATTENTION_RECOMPUTED * body.attention

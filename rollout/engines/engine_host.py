@@ -138,7 +138,7 @@ class _Client(_Channel):
 
 
 class HostedEngine:
-    """Forwards the `Engine` protocol to a CPU engine in a host process."""
+    """Forwards the `Engine` protocol to an engine in a host process."""
 
     def __init__(self, create: Callable[[], Engine], prepare: Callable[[dict[str, str]], None]) -> None:
         """Describe the host without starting it.
@@ -212,6 +212,9 @@ class HostedEngine:
 
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
         return cast(WeightReceipt, await self._client.call("update_weights", update, sampler_id))
+
+    async def take_chunk(self, info: dict[str, Any] | None) -> None:
+        await self._client.call("take_chunk", info)
 
     async def backends(self) -> dict[str, str]:
         return cast(dict[str, str], await self._client.call("backends"))

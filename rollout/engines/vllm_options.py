@@ -126,12 +126,12 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
 
 
 def can_fork(settings: SamplerSettings) -> bool:
-    """Return whether vLLM may fork its engine core, which holds for a CPU engine whose only worker is in that core.
+    """Return whether vLLM may fork its engine core, which holds if the engine's only worker is in that core.
 
     Separate CPU workers must be spawned, because OpenMP reads their thread binding when a process starts.
     """
     has_workers = settings.tensor_parallel_size > 1 or "distributed_executor_backend" in settings.engine_options
-    return settings.device == "cpu" and not has_workers and os.environ.get("VLLM_WORKER_MULTIPROC_METHOD") != "spawn"
+    return not has_workers and os.environ.get("VLLM_WORKER_MULTIPROC_METHOD") != "spawn"
 
 
 def _avoids_flashinfer_all_reduce(settings: SamplerSettings) -> bool:

@@ -333,6 +333,7 @@ def _stand_in_kernels(traffic: LogitTraffic) -> Iterator[None]:
     """
     with (
         mock.patch("quorum.learner.devices.apply_liger", _fuse_norms),
+        mock.patch("quorum.learner.model.kernels.compile_layers", _fuse_norms),
         mock.patch("quorum.learner.model.kernels.ModelCheck", lambda *_: lambda kernel: None),
         mock.patch("quorum.learner.model.kernels.compile_rowwise", traffic.fused),
         mock.patch("quorum.learner.model.kernels.check_head", lambda *_: None),

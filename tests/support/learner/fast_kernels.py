@@ -8,8 +8,15 @@ import types
 import torch
 
 from quorum.learner import devices
-from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
-from quorum.learner.model import attention, kernels, sink_attention
+from quorum.learner.devices import (
+    COMPILED_HEAD,
+    COMPILED_LAYERS,
+    FLASH_ATTENTION,
+    FLOAT32_LOGITS,
+    LIGER,
+    VARLEN_ATTENTION,
+)
+from quorum.learner.model import attention, compiled, kernels, sink_attention
 
 KERNELS = (VARLEN_ATTENTION, FLOAT32_LOGITS, LIGER, COMPILED_HEAD, FLASH_ATTENTION)
 FAULTS = ("raises", "raises at the second length", "wrong values", "wrong gradient")
@@ -61,6 +68,7 @@ def install(patch, faults):
     patch.setattr(sink_attention, "varlen_attn", with_log_totals_by_hand)
     patch.setattr(sink_attention, "varlen_backward", backward_by_hand)
     patch.setattr(kernels, "compile_rowwise", compile_rowwise)
+    patch.setattr(compiled, "compiled", lambda function, **_: faulty(function, faults.get(COMPILED_LAYERS)))
     patch.setattr(torch.cuda, "get_device_capability", lambda: (9, 0))
     patch.setitem(sys.modules, kernels.FLASH_ATTENTION_4, types.SimpleNamespace(flash_attn_varlen_func=flash_attention))
 

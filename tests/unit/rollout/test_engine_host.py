@@ -100,7 +100,7 @@ def test_failed_start_names_its_cause(create, message: str) -> None:
 def test_only_a_cpu_engine_without_separate_workers_forks(monkeypatch) -> None:
     monkeypatch.delenv("VLLM_WORKER_MULTIPROC_METHOD", raising=False)
     assert can_fork(SETTINGS)
-    assert not can_fork(replace(SETTINGS, device="cuda"))
+    assert can_fork(replace(SETTINGS, device="cuda"))
     assert not can_fork(replace(SETTINGS, tensor_parallel_size=2))
     assert not can_fork(replace(SETTINGS, engine_options={"distributed_executor_backend": "mp"}))
     monkeypatch.setenv("VLLM_WORKER_MULTIPROC_METHOD", "spawn")

@@ -19,12 +19,12 @@ from tests.support.learner.tiny_policy import BATCH, tiny_model  # noqa: E402
 WEIGHTS = torch.tensor([1.0, -2.0, 3.0, 0.5])
 
 
-def scores_and_gradient(max_rows, want_entropy_gradient, *, is_tied=False, is_frozen=False, autocast=None):
+def scores_and_gradient(max_rows, want_entropy_gradient, *, is_tied=False, is_frozen=False, autocast=None, keeps=False):
     """Run the policy on BATCH. A `max_rows` of None selects the plain output layer."""
     model = tiny_model(tie_word_embeddings=is_tied, initializer_range=0.5)
     model.lm_head.weight.requires_grad_(not is_frozen)
     policy = Policy(model, temperature=0.7, autocast=autocast)
-    policy.fused_head = max_rows and FusedHead(0.7, max_rows)
+    policy.fused_head = max_rows and FusedHead(0.7, max_rows, keeps_gradient=keeps)
     scores = policy(*BATCH, want_entropy_gradient=want_entropy_gradient, want_self_certainty=True)
     assert [one.requires_grad for one in scores] == [True, want_entropy_gradient, False]
     ((scores[0] + scores[1]) @ WEIGHTS + scores[1].sum()).backward()
@@ -39,6 +39,26 @@ def test_scores_and_gradients_equal_those_of_the_plain_output_layer(max_rows, wa
     torch.testing.assert_close(fused, plain, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.parametrize("max_rows", [1, 3, 4])
+@pytest.mark.parametrize("variant", [{}, {"is_tied": True}, {"is_frozen": True}])
+def test_a_kept_gradient_equals_that_of_the_plain_output_layer(max_rows, variant):
+    fused, plain = (scores_and_gradient(rows, False, keeps=True, **variant) for rows in (max_rows, None))
+    torch.testing.assert_close(fused, plain, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("transform", [LogitTransform(), LogitTransform(0.25, 3.0)])
+def test_a_kept_gradient_passes_the_startup_check(dtype, transform):
+    check_head(FusedHead(0.7, 100, keeps_gradient=True), 300, dtype, "cpu", transform)
+
+
+def test_a_kept_gradient_needs_only_three_matrix_products():
+    hidden, weight = torch.ones(8, 4, requires_grad=True), torch.ones(16, 4, requires_grad=True)
+    with FlopCounterMode(display=False) as operations:
+        FusedHead(1.0, 2, keeps_gradient=True)(hidden, weight, torch.arange(8))[:, 0].sum().backward()
+    assert operations.get_total_flops() == 3 * 2 * 8 * 4 * 16
+
+
 def test_logits_stay_in_float32_under_autocast(monkeypatch):
     monkeypatch.setattr("quorum.learner.devices.has_float32_product", lambda device: True)
     fused, plain = (scores_and_gradient(rows, True, autocast=torch.bfloat16) for rows in (3, None))
@@ -46,9 +66,10 @@ def test_logits_stay_in_float32_under_autocast(monkeypatch):
     assert (fused[1] - plain[1]).norm() <= 1e-2 * plain[1].norm()
 
 
-def test_a_micro_batch_without_targets_gives_zero_gradients():
+@pytest.mark.parametrize("keeps", [False, True])
+def test_a_micro_batch_without_targets_gives_zero_gradients(keeps):
     hidden, weight = torch.zeros(0, 4, requires_grad=True), torch.ones(8, 4, requires_grad=True)
-    FusedHead(1.0, 2)(hidden, weight, torch.zeros(0, dtype=torch.int64))[:, 0].sum().backward()
+    FusedHead(1.0, 2, keeps_gradient=keeps)(hidden, weight, torch.zeros(0, dtype=torch.int64))[:, 0].sum().backward()
     assert torch.equal(weight.grad, torch.zeros(8, 4))
 
 
@@ -103,7 +124,9 @@ def graphs(monkeypatch):
 
     torch.compiler.reset()
     monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
-    monkeypatch.setattr(torch, "compile", lambda function, options: own_compile(function, backend=backend))
+    monkeypatch.setattr(
+        torch, "compile", lambda function, dynamic, options: own_compile(function, dynamic=dynamic, backend=backend)
+    )
     return found
 
 

@@ -44,18 +44,24 @@ def test_transfer_backend_follows_device_and_colocation() -> None:
     assert [resolve_backend(shared, "cuda", "average"), resolve_backend(shared, "cpu")] == ["nccl", "gloo"]
 
 
-@pytest.mark.parametrize("sleeps", [True, False])
-def test_colocated_learner_waits_until_the_samplers_have_started_and_any_have_gone_to_sleep(sleeps):
-    sampler = SamplerPlan("cuda", 1, 1, 0.5, sleeps=sleeps)
-    plan = ResourcePlan("cuda", (sampler,), (), 1, 1, 0.5, 1, colocate=True, local_gpus=1)
+def colocated_plan(*, sleeps, kv_cache_bytes):
+    sampler = SamplerPlan("cuda", 1, 1, 0.5, sleeps=sleeps, kv_cache_bytes=kv_cache_bytes)
+    return ResourcePlan("cuda", (sampler,), (), 1, 1, 0.5, 1, colocate=True, local_gpus=1)
+
+
+def test_colocated_learner_waits_until_the_samplers_have_started_and_gone_to_sleep():
     samplers, calls = Future(), []
     samplers.set_result(SimpleNamespace(sleep_after_start=lambda: calls.append("sleep")))
-    actors._wait_for_gpus(plan, samplers, 1.0)
-    assert calls == ["sleep"] * sleeps
+    actors._wait_for_gpus(colocated_plan(sleeps=True, kv_cache_bytes=10**9), samplers, 1.0)
+    assert calls == ["sleep"]
+
+
+def test_learner_starts_beside_an_awake_engine_unless_that_measures_the_free_memory():
     failed: Future = Future()
     failed.set_exception(ResourceError("no memory"))
+    actors._wait_for_gpus(colocated_plan(sleeps=False, kv_cache_bytes=10**9), failed, 1.0)
     with pytest.raises(ResourceError, match="no memory"):
-        actors._wait_for_gpus(plan, failed, 1.0)
+        actors._wait_for_gpus(colocated_plan(sleeps=False, kv_cache_bytes=None), failed, 1.0)
 
 
 def test_ranks_alone_get_an_absolute_model_path_and_stop_before_ray(monkeypatch, tmp_path):

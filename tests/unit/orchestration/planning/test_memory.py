@@ -172,11 +172,12 @@ def on_one_gpu(completion_tokens: int, **learner: Any) -> RunConfig:
     return changed(make_config(batch, **learner), {"cluster.colocate": True, "data.max_prompt_tokens": 256})
 
 
-def test_engine_stays_awake_if_it_fits_beside_the_training_rank() -> None:
-    config, model = on_one_gpu(512), make_shape("small", PUBLISHED["qwen2.5-1.5b"])
+@pytest.mark.parametrize(("completion_tokens", "has_whole_cache"), [(512, True), (2048, False)])
+def test_engine_stays_awake_if_it_fits_beside_the_training_rank(completion_tokens: int, has_whole_cache: bool) -> None:
+    config, model = on_one_gpu(completion_tokens), make_shape("small", PUBLISHED["qwen2.5-1.5b"])
     made = sampler_memory(config, model, device_bytes=150e9)
     assert not made.sleeps and not made.offloads_learner and made.kv_cache_bytes is not None
-    assert made.concurrent_full == 1024
+    assert made.concurrent_full >= 512 and (made.concurrent_full == 1024) == has_whole_cache
     assert made.limit_bytes <= made.gpu_share * 150e9 + 1 and made.gpu_share + made.rank_share < 1
     assert made.rank_share * 150e9 > learner_memory(config, model, on_gpu=True).peak("device")
 
