@@ -99,6 +99,8 @@ class SamplerSettings:
     """
     tools: ToolSettings | None = None
     """The tools that the model may call. The sampler runs them, and sends each turn to the engine as a request."""
+    uses_top_k_or_p: bool = False
+    """Whether requests may set `top_k` or `top_p`. A GPU engine then compiles their kernels while it starts."""
     returns_routes: bool = False
     """Whether training groups carry the experts that the model chose for each token, for routing replay."""
     driver: tuple[str, int] | None = None

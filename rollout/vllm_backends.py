@@ -18,6 +18,8 @@ ENVIRONMENT = {"QUORUM_GPU_SAMPLER": "1"}
 """Marks the processes of a sampler on GPUs. Other programs that use this environment's vLLM stay unchanged."""
 READY_KERNELS = "flashinfer_jit_cache"
 """The name of the package that provides FlashInfer's precompiled kernels."""
+PLAIN_WARM_UP = "QUORUM_PLAIN_WARM_UP"
+"""The variable that is "1" if no request will set `top_k` or `top_p`."""
 _HIDES_TOOLKIT = "QUORUM_HIDE_TOOLKIT"
 _NEEDS_KERNELS = "needs the kernels of `vllm download-kernels`"
 _NATIVE_FP8_CAPABILITY = 89
@@ -43,6 +45,8 @@ def avoid_missing_compiler() -> None:
     vLLM calls this once in each of its processes, through the entry point `vllm.general_plugins`. It must not import
     FlashInfer, which would initialize CUDA before a worker has selected its GPU.
     """
+    if os.environ.get(PLAIN_WARM_UP) == "1":
+        _warm_up_without_truncation()
     is_gpu_sampler = ENVIRONMENT.items() <= os.environ.items()
     if not is_gpu_sampler or has_ready_kernels():
         return
@@ -59,6 +63,20 @@ def avoid_missing_compiler() -> None:
     if not envs.VLLM_ALLREDUCE_USE_FLASHINFER:
         # Qwen3.5 calls the fused all-reduce despite that switch, unless this table has no entry for the GPU.
         FI_ALLREDUCE_FUSION_MAX_SIZE_MB.clear()
+
+
+def _warm_up_without_truncation() -> None:
+    """Leave top-k and top-p out of vLLM's warm-up, because their Triton kernels are slow to compile."""
+    from vllm import SamplingParams
+
+    with_every_feature = SamplingParams.for_sampler_warmup
+
+    def for_sampler_warmup() -> SamplingParams:
+        params = with_every_feature()
+        params.top_k, params.top_p = 0, 1.0
+        return params
+
+    SamplingParams.for_sampler_warmup = staticmethod(for_sampler_warmup)
 
 
 def _hide_toolkit() -> None:

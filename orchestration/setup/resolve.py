@@ -30,6 +30,7 @@ from .choosers.memory import (
     choose_for_unknown_gpus,
     choose_for_untraced_model,
     choose_larger_cpu_cache,
+    choose_larger_micro_batch,
     choose_memory_settings,
 )
 from .choosers.selection import choose_selection, other_signal_choices
@@ -75,6 +76,7 @@ CHOOSERS: tuple[Chooser, ...] = (
     choose_thinking_limit,
     choose_fastest_layout,
     choose_upper_limit,
+    choose_larger_micro_batch,
     choose_voting_workers,
     choose_sync_buckets,
     choose_kl_sample_limit,
@@ -87,6 +89,7 @@ RESIZE_CHOOSERS: tuple[Chooser, ...] = (
     choose_for_untraced_model,
     choose_memory_settings,
     choose_fastest_layout,
+    choose_larger_micro_batch,
     choose_voting_workers,
     choose_sync_buckets,
 )

@@ -107,6 +107,7 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
     if settings.device == "cuda":
         environ.update(vllm_backends.ENVIRONMENT)
         environ.update(vllm_backends.toolkit_environment(settings.engine_options))
+        environ[vllm_backends.PLAIN_WARM_UP] = "0" if settings.uses_top_k_or_p else "1"
     if _avoids_flashinfer_all_reduce(settings):
         environ.setdefault("VLLM_ALLREDUCE_USE_FLASHINFER", "0")
     if "TMPDIR" in environ:

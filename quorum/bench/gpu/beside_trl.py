@@ -123,7 +123,10 @@ def _trl_environment(device: str) -> dict[str, str]:
     first_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
     # Like Quorum's engine, TRL's must work without a CUDA toolkit.
     no_compiler = vllm_backends.ENVIRONMENT | vllm_backends.toolkit_environment({})
-    return {"CUDA_VISIBLE_DEVICES": first_gpu, "VLLM_NO_USAGE_STATS": "1", **no_compiler, **user_hub_mode()}
+    environment = {"CUDA_VISIBLE_DEVICES": first_gpu, "VLLM_NO_USAGE_STATS": "1", **no_compiler, **user_hub_mode()}
+    if environment.get("HF_HUB_OFFLINE") == "1":  # transformers would fail to download its default kernels.
+        environment["USE_HUB_KERNELS"] = "NO"
+    return environment
 
 
 def _receive_steps(trainer: BenchProcess) -> Iterator[Row]:
