@@ -414,6 +414,11 @@ def migrated_curves(series: Record, *, is_greedy: bool) -> Record:
     return {**series, "eval/greedy_accuracy": accuracy} if is_greedy and accuracy is not None else series
 
 
+def migrated_workload(options: Record) -> Record:
+    """Return the options of a stored benchmark result without a removed preset."""
+    return {**options, "config": None} if options.get("config") in REMOVED_PRESETS else options
+
+
 def completions_per_step(figures: Record) -> float:
     """Estimate the batch of a `quorum bench run` result, which was not stored up to 0.7. Return 0 if it is unknown."""
     counts = []

@@ -124,12 +124,11 @@ def submission_from_job(
     check_runtime_env(merged_env)  # Ray reads the requirements files again, and they may have changed.
     deadlines = _deadlines_of_job(job, overrides)
     newly_named = [] if working_dir is None else paths_among(override_values(overrides), working_dir)
+    words = migrated_overrides(migrated_arguments(job.words))
     return Submission(
         name=job.name,
         run=job.run,
-        words=tuple(
-            map(show_override, migrated_overrides(migrated_arguments(job.words)))
-        ),  # The stored run has any secret in them.
+        words=tuple(map(show_override, words)),  # The stored run has any secret in them.
         retries=retries,
         again=True,
         overrides=tuple(overrides),

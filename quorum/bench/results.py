@@ -170,7 +170,7 @@ def read_baseline(path: Path, bench: str, workload: Mapping[str, object]) -> dic
         )
     if document["bench"] != bench:
         raise ConfigError(f"The baseline {path} is from the benchmark {document['bench']}, not {bench}. {hint}")
-    then = document["workload"]
+    then = migrated_workload(document["workload"])
     others = [
         f"{name} was {then.get(name)!r} and is now {workload.get(name)!r}"
         for name in sorted({*then, *workload})

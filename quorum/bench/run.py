@@ -122,7 +122,7 @@ def measure(
     return summarize(largest, points, device=plan.device, is_colocated=plan.colocate)
 
 
-def refuse_train_only(source: str, overrides: Sequence[str]) -> None:
+def refuse_train_only(source: str | None, overrides: Sequence[str]) -> None:
     if load_run_config(source, overrides).run.mode == "train_only":
         raise ConfigError("run.mode=train_only has no samplers to benchmark. Set run.mode to train or rollout_only.")
 
@@ -136,7 +136,7 @@ def step_choices(choices: Sequence[Choice]) -> list[Choice]:
     return kept
 
 
-def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int]) -> list[Layout]:
+def plan_layouts(source: str | None, overrides: Sequence[str], samplers: Sequence[int]) -> list[Layout]:
     """Load the preset or YAML file `source` once for each number in `samplers`, from largest to smallest.
 
     The number of learner ranks stays fixed, unless samplers and ranks are colocated. In that case, both change

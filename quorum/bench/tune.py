@@ -220,7 +220,7 @@ def tune(
             raise
 
 
-def _search_space(source: str, overrides: Sequence[str]) -> tuple[SearchSpace, list[str]]:
+def _search_space(source: str | None, overrides: Sequence[str]) -> tuple[SearchSpace, list[str]]:
     """Check the configuration. Return its search space, and its automatic choices as overrides."""
     refuse_train_only(source, overrides)
     run = check_run(source, overrides, purpose="preview")

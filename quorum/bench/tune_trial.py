@@ -29,7 +29,7 @@ STOP_SECONDS = 10.0
 class TrialRequest:
     """A short training run to time."""
 
-    source: str
+    source: str | None
     overrides: Sequence[str]
     run_dir: Path
     steps: int
