@@ -18,7 +18,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 from ruamel.yaml import YAML
-from ruamel.yaml.composer import MaxDepthExceededError
+from ruamel.yaml.composer import Composer, MaxDepthExceededError
 from ruamel.yaml.constructor import DuplicateKeyError
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import ScalarNode
@@ -52,6 +52,19 @@ class _Resolver(VersionedResolver):
     def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
         is_text = kind is ScalarNode and _ALWAYS_TEXT.match(value)
         return self.DEFAULT_SCALAR_TAG if is_text else super().resolve(kind, value, implicit)
+
+
+class _Composer(Composer):
+    """Refuses a repeated key before mappings are merged. ruamel.yaml skips its own check in a mapping with `<<`."""
+
+    def compose_mapping_node(self, anchor: Any) -> Any:
+        node = super().compose_mapping_node(anchor)
+        seen = set()
+        for key in (key for key, _ in node.value if isinstance(key, ScalarNode)):
+            if (key.tag, key.value) in seen:
+                raise DuplicateKeyError(problem=f'found duplicate key "{key.value}"', problem_mark=key.start_mark)
+            seen.add((key.tag, key.value))
+        return node
 
 
 class _Representer(SafeRepresenter):
@@ -93,6 +106,7 @@ def _parse_yaml(text: str) -> Any:
         raise YamlError([_describe_no_break_space(text, found.start())])
     yaml = YAML(typ="safe", pure=True)
     yaml.Resolver = _Resolver
+    yaml.Composer = _Composer
     yaml.max_depth = MAX_DEPTH
     try:
         return yaml.load(text)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import pyarrow as pa
 
-RULES = 11
+RULES = 12
 """The version of the rules by which prompts are rendered, answers are read and evaluations are graded.
 
 Raise it with every change that alters one of these results. It selects no code. A run stores it as `readers` in

@@ -427,7 +427,8 @@ def vote(
             reward function of TRL or verl, its name as "module:function" or "file.py:function", or a dictionary such as
             `{"function": f, "weight": 0.5}`. None keeps the terms in `section`.
         verifier: A function whose scores weight the votes, in the same forms. None keeps the one in `section`.
-        prompts: The prompt of each group, as text or as chat messages. Only reward functions read the prompts.
+        prompts: The prompt of each group, as text or as chat messages. Reward functions receive the prompts. If a
+            prompt lists lettered choices, a choice's letter and its text are one answer.
         columns: Data about the prompts, such as `{"unit": ["km", "kg"]}`. Each column has one value per group.
             The column `data_source` also supplies verl's argument of that name.
         options: Other voting settings as keyword arguments, such as `min_agreement=0.5`. Use a plain name for an option

@@ -8,7 +8,17 @@ from quorum.configs.schema import VotingSection
 from quorum.configs.sections import changed, given_settings
 from quorum.registry import built_in_name
 
-_VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer", "last_number", "json_field", "chain")
+_VALUE_EXTRACTORS = (
+    "auto",
+    "boxed",
+    "boxed_raw",
+    "answer_tags",
+    "final_answer",
+    "last_number",
+    "regex",
+    "json_field",
+    "chain",
+)
 """The extractors whose answers can be numbers or formulas."""
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import partial
@@ -30,15 +30,14 @@ from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Outcome
 
 from .answers.ambiguity import as_negative, find_false_matches, find_products
-from .answers.amounts import Amount, read_amount
-from .answers.comparison import has_unit
+from .answers.amounts import Amount, has_value_in_words, read_amount
 from .answers.mathematics import is_comparable
 from .answers.numeric import numbers_equal, numeric_value
+from .answers.plain_text import is_code, is_only_words, text_form
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
 from .answers.sql_execution import RESULT, Database, database_file, find_database, split_order
-from .answers.units import UNKNOWN, split_unit
-from .answers.wording import layout_free_key, normalize, standardize_wording, without_initial_capital
+from .answers.wording import alternative_reading, layout_free_key, normalize
 from .extractors.sql import extract_sql, trim_query
 from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
@@ -48,8 +47,6 @@ _PLAIN_NUMBER = re.compile(
     r"-?(?:(?:0|[1-9][0-9]{0,7})(?:\.[0-9]{1,6}|/[1-9][0-9]{0,7})?|\\[dt]?frac(?:\{[1-9][0-9]{0,7}\}){2})"
 )
 """Matches a short integer, decimal or fraction, which has only one reading."""
-_FORMULA = re.compile(r"\\(?!text)[a-zA-Z{]|[\^=\u221a\u03c0]|sqrt|[\w)] ?[+*] ?[\w(]|^[(\[][-0-9./, ]+[)\]]$")
-"""Matches a LaTeX command, an operator or a tuple of numbers. Hyphens and slashes also occur in dates and names."""
 _NONE: frozenset[tuple[int, int]] = frozenset()
 
 
@@ -245,10 +242,8 @@ class MathVerify(Equivalence):
         short = [i for i, key in enumerate(keys) if len(key) <= self._options.max_answer_characters]
         comparable = [i for i in short if is_comparable(keys[i])]
         found = (yield from self._compare_amounts(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
-        forms: dict[str, list[int]] = {}
-        for i in sorted({*short}.difference(comparable)):
-            forms.setdefault(layout_free_key(keys[i]), []).append(i)
-        return replace(found, pairs=found.pairs.union(*(combinations(alike, 2) for alike in forms.values())))
+        forms = {i: layout_free_key(keys[i]) for i in sorted({*short}.difference(comparable))}
+        return replace(found, pairs=found.pairs | _pairs_with_equal_forms(forms))
 
     def _needs_rewriting(self, key: str) -> bool:
         """Return whether an amount without a scale word must be rewritten in plain notation to be compared."""
@@ -260,10 +255,7 @@ class MathVerify(Equivalence):
         products = find_products(keys)
         amounts = {i: amount for i, amount in amounts.items() if i not in products}
         plain = {i: one.latex for i, one in amounts.items() if one.is_scaled or self._needs_rewriting(keys[i])}
-        compared = [i for i in comparable if i in plain or i in products or self._is_compared(keys[i])]
-        if len(compared) < 2:
-            return _unrelated(keys)
-        found = yield from self._compare_in_workers([plain.get(i, key) for i, key in enumerate(keys)], compared)
+        found = yield from self._compare_in_workers([plain.get(i, key) for i, key in enumerate(keys)], comparable)
         rewritten = (pair for pair in combinations(amounts, 2) if not plain.keys().isdisjoint(pair))
         apart = {(i, j) for i, j in rewritten if amounts[i].counts_other_things(amounts[j])}
         apart |= find_false_matches(keys)
@@ -273,8 +265,9 @@ class MathVerify(Equivalence):
         amounts = {i: read_amount(keys[i]) for i in comparable if not keys[i].isdigit()}
         return {i: amount for i, amount in amounts.items() if amount is not None}
 
-    def _is_compared(self, key: str) -> bool:
-        return True
+    def _are_compared(self, one: str, other: str) -> bool:
+        """Return whether math-verify must decide on two answers."""
+        return one == other or not (_PLAIN_INTEGER.fullmatch(one) and _PLAIN_INTEGER.fullmatch(other))
 
     def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         options: MathVerifyOptions = self._options
@@ -288,18 +281,20 @@ class MathVerify(Equivalence):
                 outcomes[i] = outcome_of(result)
                 if result.value is True:
                     readable.add(i)
-        pairs = [(i, j) for i, j in combinations(sorted(readable), 2) if not {i, j} <= integers or keys[i] == keys[j]]
+        pairs = [(i, j) for i, j in combinations(sorted(readable), 2) if self._are_compared(keys[i], keys[j])]
         if not pairs:
             return Relation(tuple(outcomes), _NONE)
         results = yield Ask(self.equal, tuple((keys[i], keys[j]) for i, j in pairs), settings)
-        return _relation(outcomes, pairs, results, lambda i: has_unit(keys[i]))
+        return _relation(outcomes, pairs, results)
 
 
 class Value(MathVerify):
-    """Compares numbers, amounts and formulas by value, and other answers as text, ignoring an initial capital.
+    """Compares answers with math-verify, except for words, codes, dates and the order of a list.
 
     math-verify alone reads "AB" as a product and "1, 2" as a set, so it would equate them with "BA" and "2, 1".
     """
+
+    equal = "quorum.voting.answers.comparison:equal_in_order"
 
     def key(self, answer: str) -> str | None:
         key = super().key(answer)
@@ -307,38 +302,45 @@ class Value(MathVerify):
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         found = yield from super().relate(keys)
-        index_of = {key: i for i, key in enumerate(keys)}
-        lowered = ((i, index_of.get(without_initial_capital(key), i)) for i, key in enumerate(keys))
-        alike = {(min(i, j), max(i, j)) for i, j in lowered if i != j and not _is_value(keys[i])}
-        return replace(found, pairs=found.pairs | alike)
+        limit = self._options.max_answer_characters
+        forms = {i: text_form(key) if len(key) <= limit else key for i, key in enumerate(keys)}
+        alike = _pairs_with_equal_forms(forms)
+        if alike <= found.pairs:
+            return found
+        pairs = found.pairs | alike
+        return replace(found, pairs=pairs, apart=found.apart - alike | conflicting_pairs(pairs))
 
     def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         """Compare plain numbers in this process, unless rounding could matter. The workers take seconds to start."""
         values = {i: numeric_value(keys[i]) for i in comparable if _PLAIN_NUMBER.fullmatch(keys[i])}
         numbers = {i: Fraction(value) for i, value in values.items() if value is not None}
+        others = [i for i in comparable if i not in numbers and not (is_code(keys[i]) or has_value_in_words(keys[i]))]
         rounding = Fraction(2, 10**self._options.float_rounding)
         gaps = (high - low for low, high in consecutive(sorted(set(numbers.values()))))
-        if len(numbers) < len(comparable) or any(gap < rounding for gap in gaps):
-            return (yield from super()._compare_in_workers(keys, comparable))
-        pairs = frozenset((i, j) for i, j in combinations(numbers, 2) if numbers[i] == numbers[j])
-        return Relation((Outcome.ANSWERED,) * len(keys), pairs)
+        has_formula = not all(is_only_words(keys[i]) for i in others)
+        if has_formula or any(gap < rounding for gap in gaps):
+            return (yield from super()._compare_in_workers(keys, sorted([*numbers, *others])))
+        return Relation((Outcome.ANSWERED,) * len(keys), _pairs_with_equal_forms(numbers))
 
     def _needs_rewriting(self, key: str) -> bool:
-        return not _is_value(key)
+        if numeric_value(key) is not None or is_code(key):
+            return False
+        may_be_list = "," in key and key[-1].isdigit() and alternative_reading(key) is not None
+        return not may_be_list
 
-    def _is_compared(self, key: str) -> bool:
-        if _is_value(key):
-            return True
-        value, unit = split_unit(standardize_wording(key))  # Such as "1/2 cup" or "2 hours 10 minutes".
-        return bool(unit) and _is_value(value) and (not unit.startswith(UNKNOWN) or "/" in value)
+    def _are_compared(self, one: str, other: str) -> bool:
+        """Return whether math-verify must decide on two answers. Words can equal a formula, as "ab" equals "a*b"."""
+        if is_only_words(one) or is_only_words(other):
+            return not all(is_only_words(key) or _PLAIN_NUMBER.fullmatch(key) for key in (one, other))
+        return super()._are_compared(one, other)
 
 
-def _is_value(key: str) -> bool:
-    """Return whether an answer is clearly a number or a formula. A leading zero marks a code, such as "007"."""
-    if numeric_value(key, percent="share") is not None:
-        return not re.fullmatch(r"0[0-9]+", key)
-    is_list = "," in key.replace("\\,", "") and not re.match(r"[(\[]|\\left|\\\{", key)
-    return not is_list and '"' not in key and _FORMULA.search(key) is not None
+def _pairs_with_equal_forms(forms: Mapping[int, Hashable]) -> frozenset[tuple[int, int]]:
+    """Return the pairs (i, j), with i < j, of the indices that have equal forms."""
+    indices: dict[Hashable, list[int]] = {}
+    for i in sorted(forms):
+        indices.setdefault(forms[i], []).append(i)
+    return frozenset(pair for alike in indices.values() for pair in combinations(alike, 2))
 
 
 class SqlOptions(Options):
@@ -351,7 +353,9 @@ class SqlOptions(Options):
     directory: str = "."
     """The directory at which relative database paths start."""
     ordered: bool = False
-    """Whether the order of the rows always counts. Otherwise it counts only between queries that have `ORDER BY`."""
+    """Whether the order of the rows always counts. Otherwise it counts between queries that have `ORDER BY`, and in
+    accuracies if the ground truth has it.
+    """
     ignore_column_order: bool = False
     """Whether two queries are equal if they return the same columns in a different order."""
     max_steps: Annotated[int, Field(ge=1000)] = 20_000_000
@@ -446,7 +450,7 @@ def _equal_results(summaries: Mapping[int, str]) -> frozenset[tuple[int, int]]:
     parts = {i: split_order(summary) for i, summary in summaries.items()}
     num_orders = Counter(rows for rows, order in set(parts.values()) if order)
     compared = {i: (rows, order if num_orders[rows] > 1 else "") for i, (rows, order) in parts.items()}
-    return frozenset((i, j) for i, j in combinations(compared, 2) if compared[i] == compared[j])
+    return _pairs_with_equal_forms(compared)
 
 
 def pairwise(function: Callable[[str, str], bool]) -> Entry[Any]:
@@ -555,54 +559,25 @@ def outcome_of(result: JobResult) -> Outcome:
     return Outcome.ERROR if result.status is JobStatus.ERROR else Outcome.ANSWERED
 
 
-def _relation(
-    outcomes: Sequence[Outcome],
-    pairs: Sequence[tuple[int, int]],
-    results: Sequence[JobResult],
-    explains: Callable[[int], bool] = lambda _: False,
-) -> Relation:
+def _relation(outcomes: Sequence[Outcome], pairs: Sequence[tuple[int, int]], results: Sequence[JobResult]) -> Relation:
     judged = list(zip(pairs, results, strict=True))
     equal = frozenset(pair for pair, result in judged if result.value is True)
     undecided = frozenset(pair for pair, result in judged if outcome_of(result) is not Outcome.ANSWERED) - equal
-    return Relation(tuple(outcomes), equal, len(undecided), conflicting_pairs(equal, explains, undecided))
+    return Relation(tuple(outcomes), equal, len(undecided), conflicting_pairs(equal) - undecided)
 
 
-def conflicting_pairs(
-    pairs: frozenset[tuple[int, int]],
-    explains: Callable[[int], bool] = lambda _: False,
-    undecided: frozenset[tuple[int, int]] = frozenset(),
-) -> frozenset[tuple[int, int]]:
-    """Return the index pairs of answers that must not be merged, even though both equal a third answer.
+def conflicting_pairs(pairs: Set[tuple[int, int]]) -> frozenset[tuple[int, int]]:
+    """Return the index pairs of answers that are unequal, although both equal a third answer.
 
-    For example, "12 cm" and "12 m" both equal "12", but clustering must not merge them.
-
-    Args:
-        pairs: The index pairs of answers that are equal.
-        explains: Takes the index of the third answer, and returns whether that answer justifies a merge. For example,
-            "12.5%" justifies merging "12.5" and "0.125", because both are ways to write it. One answer alone must
-            justify the merge. "3" and "180" stay separate even if "3 hours" and "180 minutes" are both present.
-        undecided: The pairs whose comparison failed or timed out. They are never returned.
+    For example, "25" and "0.25" both equal "25%", but clustering must not merge them. `pairs` holds the equal answers.
 
     Example:
-        >>> conflicting_pairs(frozenset({(0, 1), (1, 2)}))
+        >>> conflicting_pairs({(0, 1), (1, 2)})
         frozenset({(0, 2)})
     """
-    equals = _neighbours(pairs)
-    apart = _indirectly_linked_pairs(pairs) - undecided
-    explained = {pair for pair in apart if any(explains(k) for k in equals[pair[0]] & equals[pair[1]])}
-    return frozenset(_indirectly_linked_pairs(pairs | explained) - undecided if explained else apart)
-
-
-def _neighbours(pairs: Set[tuple[int, int]]) -> dict[int, set[int]]:
-    found: dict[int, set[int]] = {}
+    equals: dict[int, set[int]] = {}
     for i, j in pairs:
-        found.setdefault(i, set()).add(j)
-        found.setdefault(j, set()).add(i)
-    return found
-
-
-def _indirectly_linked_pairs(pairs: Set[tuple[int, int]]) -> set[tuple[int, int]]:
-    """Return the pairs (i, j), with i < j, that are not in `pairs` but are both paired with some third index."""
-    equals = _neighbours(pairs)
+        equals.setdefault(i, set()).add(j)
+        equals.setdefault(j, set()).add(i)
     others = (pair for pair in combinations(sorted(equals), 2) if pair not in pairs)
-    return {(i, j) for i, j in others if not equals[i].isdisjoint(equals[j])}
+    return frozenset((i, j) for i, j in others if not equals[i].isdisjoint(equals[j]))

@@ -20,6 +20,7 @@ from pydantic import AfterValidator, Field, PrivateAttr
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry, declare_built_ins
+from quorum.types import Declarations
 
 from .answers.comparison import is_no_answer
 from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
@@ -111,10 +112,11 @@ class BoundExtractor:
         entry = EXTRACTORS.get(self.name)
         return entry.advice(texts, self.options) if isinstance(entry, ExtractorEntry) else None
 
-    def for_prompt(self, columns: Mapping[str, Any]) -> BoundExtractor:
-        """Return the extractor for the completions of one prompt, given that prompt's data columns by name."""
-        options = self.options
-        return replace(self, options=options.for_prompt(columns)) if isinstance(options, ToolCallOptions) else self
+    def for_prompt(self, columns: Mapping[str, Any], declared: Declarations) -> BoundExtractor:
+        """Return the extractor for the completions of one prompt, given that prompt's data columns and tools."""
+        if not isinstance(self.options, ToolCallOptions):
+            return self
+        return replace(self, options=self.options.for_prompt(columns, declared))
 
     def __call__(self, text: str) -> str | None:
         """Return the answer in a completion's text, or None if it has none.

@@ -14,6 +14,7 @@ from .answers.ambiguity import as_negative, find_false_matches
 from .answers.amounts import read_amount
 from .answers.ground_truth import matches_ground_truth
 from .answers.numeric import MAX_CHARACTERS
+from .answers.plain_text import unstyled
 from .answers.spelling import to_halfwidth
 from .answers.wording import normalize, without_initial_capital
 from .extract import BoundExtractor
@@ -21,9 +22,6 @@ from .extract import BoundExtractor
 _STATEMENTS = ("The answer is {}.", "\\boxed{{{}}}", "<answer>{}</answer>")
 """The ways in which a completion can state the ground truth. An extractor may rewrite it differently in each."""
 _TRUTH_VALUES = {"yes": "true", "true": "true", "no": "false", "false": "false"}
-_STYLE = re.compile(r"\\(?:boxed|text|(?:text|math)(?:bf|rm|it))\{([^{}]*)\}")
-_ENCLOSED = re.compile(r"""(\*\*|["`])([^*"`]*[^\W\d][^*"`]*)\1""")
-_CHOICE = re.compile(r"(?i)(?:(?:option|choice) )?\(?([A-Z])[.):]*")
 _CHOICE_WITH_TEXT = re.compile(r"\(?([A-Z])[.):] (?!.*(?<!\w)[A-Z][.)](?: |\Z))(?!or |and )\S.*")
 _PADDING = re.compile(r"\A([-+]?)0+(?=[0-9]+(?:\.[0-9]+)?\Z)")
 _MEASURE = re.compile(r"(-?[1-9][0-9]*(?:\.[0-9]+)?) ?(?:\^ ?(?:\\circ|\{\\circ\})|°|\\?%)")
@@ -33,7 +31,6 @@ _WORDING = re.compile(
 )
 """Matches what an extractor may drop without changing a value: "x =", words, units, currency signs and punctuation."""
 _PAIR = re.compile(r"-?[0-9]+,[0-9]+")
-_LATEX = re.compile(r"[\\^]")
 
 
 class GroundTruth:
@@ -48,35 +45,26 @@ class GroundTruth:
 
     def __init__(self, text: str, extract: BoundExtractor, *, reads_amounts: bool = True) -> None:
         """Store the ground truth. `reads_amounts` accepts each reading of a local notation, such as "70.000"."""
-        self._text = text
+        self.text = text
         self._amount = read_amount(normalize(text)) if reads_amounts else None
         forms = _extracted_forms(text, extract)
         self._extracted = set(map(_standard_form, forms))
 
     def matches(self, answer: str) -> bool:
         """Return whether an extracted answer states this ground truth."""
-        if matches_ground_truth(self._text, answer):
+        if matches_ground_truth(self.text, answer):
             return True
         given = _standard_form(answer)
-        return given in self._extracted or _is_same(_standard_form(self._text), given) or self._is_amount(answer)
+        return given in self._extracted or _is_same(_standard_form(self.text), given) or self._is_amount(answer)
 
-    def is_second_reading(self, answer: str) -> bool:
-        """Return whether an answer has the value of this ground truth only if it is not read as English."""
-        return self._is_amount(answer, first=1)
-
-    def _is_amount(self, answer: str, first: int = 0) -> bool:
+    def _is_amount(self, answer: str) -> bool:
         if (truth := self._amount) is None or (given := read_amount(answer)) is None:
             return False
-        if find_false_matches([self._text, answer]):
+        if find_false_matches([self.text, answer]):
             return False
-        may_be_lists = all(_PAIR.fullmatch(one) for one in (self._text, answer))
+        may_be_lists = all(_PAIR.fullmatch(one) for one in (self.text, answer))
         has_same_unit = truth.unit == given.unit or (not truth.unit and given.unit != "%")
-        return has_same_unit and not may_be_lists and truth.values[0] in given.values[first:]
-
-
-def has_latex(text: str) -> bool:
-    """Return whether a text has a LaTeX command or an exponent, so that only a parser can find its value."""
-    return _LATEX.search(text) is not None
+        return has_same_unit and not may_be_lists and truth.values[0] in given.values
 
 
 def _extracted_forms(text: str, extract: BoundExtractor) -> set[str]:
@@ -109,7 +97,7 @@ def _is_fragment(found: str, text: str) -> bool:
 
 
 def _unstyled(text: str) -> str:
-    return as_negative(normalize(_STYLE.sub(r"\1", to_halfwidth(text))))
+    return as_negative(unstyled(to_halfwidth(text)))
 
 
 @lru_cache(maxsize=4096)
@@ -118,10 +106,6 @@ def _standard_form(text: str) -> str:
     if len(text) > MAX_CHARACTERS:
         return text
     text = _unstyled(text)
-    if enclosed := _ENCLOSED.fullmatch(text):
-        text = normalize(enclosed[2])
-    if len(text) > 1 and (choice := _CHOICE.fullmatch(text)):
-        return choice[1].upper()
     if text.lower() in _TRUTH_VALUES:
         return _TRUTH_VALUES[text.lower()]
     return _PADDING.sub(r"\1", without_initial_capital(text))

@@ -18,6 +18,7 @@ from quorum.types import (
     RolloutGroup,
     VersionSpan,
 )
+from quorum.utils.choice_lists import listed_choices
 
 from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions
 
@@ -43,7 +44,9 @@ def with_prompts(
     for group, prompt in zip(groups, prompts, strict=True):
         turns = () if isinstance(prompt, str) else tuple(Message(role=m["role"], content=m["content"]) for m in prompt)
         text = prompt if isinstance(prompt, str) else "\n".join(turn.content for turn in turns)
-        made.append(replace(group, prompt_text=text, messages=turns))
+        question = next((turn.content for turn in reversed(turns) if turn.role == "user"), text)
+        declared = group.declared._replace(choices=listed_choices(question))
+        made.append(replace(group, prompt_text=text, messages=turns, declared=declared))
     return made
 
 

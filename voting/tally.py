@@ -9,16 +9,19 @@ A completion agrees with a label exactly when its answer and the label are in th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import combinations
 from math import comb
 from typing import Literal, NamedTuple
 
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
 
+from .choices import as_label, choice_texts
 from .equivalence import Equivalence, Raw, Relation, Value, outcome_of
 from .extract import BoundExtractor
+from .extractors.parts import last_part
 from .grading import GroundTruth
 from .ineligible import NOTHING
 from .workers.job_runner import Ask, Steps
@@ -65,7 +68,7 @@ def tally(
         jury_alone: Whether only the outside votes select the label. If True, the group's own answers affect neither the
             clustering of the outside answers nor the spelling of the label.
     """
-    jury, extract = jury or Jury(""), extract.for_prompt(group.columns)
+    jury, extract = jury or Jury(""), extract.for_prompt(group.columns, group.declared)
     voters = [*group.completions, *(completion for other in jury.groups for completion in other.completions)]
     answers, outcomes, ineligible = yield from read_answers(voters, extract, truncated)
     labels: list[str | None] = [label.answer for label in jury.revealed]
@@ -75,7 +78,8 @@ def tally(
         labels = (yield from read_answers(given, extract, truncated)).answers
     equivalence = equivalence.for_prompt(group.columns)
     label_keys = [equivalence.key(label) for label in labels if label]
-    truths = (GroundTruth(key, extract, reads_amounts=isinstance(equivalence, Value)) for key in label_keys if key)
+    as_truth = partial(GroundTruth, extract=extract, reads_amounts=isinstance(equivalence, Value))
+    texts = _choice_keys(group.declared.choices, answers + labels, equivalence)
     made = yield from cluster(
         group.group_id,
         answers + labels,
@@ -84,11 +88,21 @@ def tally(
         num_own=len(group.completions),
         jury_alone=jury_alone,
         jury_provenance=jury.provenance,
-        labels=[] if extract.is_canonical else list(truths),
+        labels=[] if extract.is_canonical else [as_truth(key) for key in label_keys if key],
+        choices={label: as_truth(text) for label, text in texts.items()},
         ineligible=ineligible_of_finished(voters, ineligible),
     )
     advice = extract.advice([completion.text for completion in group.completions])
     return replace(made, advice=advice) if advice else made
+
+
+def _choice_keys(choices: Mapping[str, str], answers: Sequence[str | None], equivalence: Equivalence) -> dict[str, str]:
+    """Return the normalized text of each choice by its label, or nothing unless the answers mix labels and texts."""
+    if not choices or isinstance(equivalence, Raw):
+        return {}
+    are_labels = {as_label(answer) in choices for answer in answers if answer}
+    texts = choice_texts(choices) if len(are_labels) > 1 else {}
+    return {label: key for label, text in texts.items() if (key := equivalence.key(text))}
 
 
 class Finished(NamedTuple):
@@ -171,6 +185,7 @@ def cluster(
     jury_alone: bool = False,
     jury_provenance: str = "",
     labels: Sequence[GroundTruth] = (),
+    choices: Mapping[str, GroundTruth] | None = None,
     ineligible: Mapping[int, str | None] | None = None,
 ) -> Steps[Tally]:
     """Cluster the k answers of one group, together with j answers from outside voters such as a teacher.
@@ -193,6 +208,7 @@ def cluster(
         jury_provenance: The name of the source of the external votes.
         labels: The given labels among the external votes, such as ground truth. A label also matches the answers
             that differ from it only in notation, so "43.0" matches "43" under any equivalence.
+        choices: The text of each of the prompt's choices, by label. A label and its text are one answer.
         ineligible: The indices of the voters that may give an ineligible answer, each with the one extracted, if any.
     """
     keys = [None if answer is None else equivalence.key(answer) for answer in answers]
@@ -200,13 +216,13 @@ def cluster(
     counts = Counter(key for key in keys if key is not None)
     distinct = sorted(counts)
     relation = yield from _compare_keys(equivalence, distinct, counts)
+    same_choices = yield from _group_by_choice(choices or {}, distinct, equivalence, counts)
+    for members in same_choices:
+        relation = _as_one_answer(members, distinct, relation)
     for label in labels:
-        alike = frozenset(combinations((i for i, key in enumerate(distinct) if label.matches(key)), 2))
-        # If "2.500" counts as the label 2500, it must not bring "2.5" into the label's cluster.
-        local = {i for i, key in enumerate(distinct) if label.is_second_reading(key)}
-        relation = replace(
-            relation, pairs=alike.union(filter(local.isdisjoint, relation.pairs)), apart=relation.apart - alike
-        )
+        right = yield from _find_right(label, distinct, equivalence, counts)
+        members = right.union(*(one for one in same_choices if one & right))
+        relation = _as_one_answer(members, distinct, relation)
     chosen = Counter(key for key in keys[k:] if key is not None) if jury_alone else counts
     ranked = {i for i, key in enumerate(distinct) if key in chosen} if jury_alone else set()
     roots = _components([chosen[key] or counts[key] for key in distinct], relation, ranked)
@@ -233,6 +249,49 @@ def cluster(
         ineligible=tuple(map(named.get, range(k))) if Outcome.INELIGIBLE in final[:k] else (),
         jury_ineligible=tuple(name for i, name in named.items() if i >= k),
     )
+
+
+def _find_statements(
+    truths: Sequence[GroundTruth], keys: Collection[str], equivalence: Equivalence, counts: Counter[str]
+) -> Steps[list[set[str]]]:
+    """Return, for each of the `truths`, the normalized answers among `keys` that state it."""
+    compared = sorted({*keys, *(truth.text for truth in truths)})
+    relation = yield from _compare_keys(equivalence, compared, counts)
+    pairs = {frozenset((compared[i], compared[j])) for i, j in relation.pairs}
+    return [{key for key in keys if {key, truth.text} in pairs or truth.matches(key)} for truth in truths]
+
+
+def _find_right(
+    label: GroundTruth, keys: Sequence[str], equivalence: Equivalence, counts: Counter[str]
+) -> Steps[set[str]]:
+    """Return the normalized answers that state a given label, as a whole or in their last part."""
+    last_parts = {key: equivalence.key(last_part(key)) or key for key in keys}
+    [stated] = yield from _find_statements([label], {*keys, *last_parts.values()}, equivalence, counts)
+    return {key for key in keys if key in stated or last_parts[key] in stated}
+
+
+def _group_by_choice(
+    choices: Mapping[str, GroundTruth], keys: Sequence[str], equivalence: Equivalence, counts: Counter[str]
+) -> Steps[list[set[str]]]:
+    """Return the normalized answers that name each choice. An answer that fits two choices' texts names neither."""
+    if not choices:
+        return []
+    others = [key for key in keys if as_label(key) not in choices]
+    stated = yield from _find_statements(list(choices.values()), others, equivalence, counts)
+    num_choices = Counter(key for one in stated for key in one)
+    groups = []
+    for label, texts in zip(choices, stated, strict=True):
+        letters = {key for key in keys if as_label(key) == label}
+        groups.append(letters | {key for key in texts if num_choices[key] == 1})
+    return groups
+
+
+def _as_one_answer(members: Set[str], distinct: Sequence[str], relation: Relation) -> Relation:
+    """Return a relation in which the answers `members` equal each other and no other answer."""
+    inside = [i for i, key in enumerate(distinct) if key in members]
+    alike = frozenset(combinations(inside, 2))
+    outside = filter(set(inside).isdisjoint, relation.pairs)
+    return replace(relation, pairs=alike.union(outside), apart=relation.apart - alike)
 
 
 def _without_failed(

@@ -37,6 +37,8 @@ _WORKED_SOLUTION = re.compile(
 _NUMBER = re.compile(r"(?<![\w.,/])([-\u2212]?\$?[0-9][0-9,]*(?:[./][0-9]+)?)(?![0-9]*[\w^/])")
 _PLAIN_WORD = re.compile(r"(?<!\\)\b[^\W\d_]{3}")
 _LETTER_PAIR = re.compile(r"(?<!\\)\b[^\W\d_]{2}")
+_MAX_ANSWER_WORDS = 50
+"""A text with more words than this is a proof or an explanation, not a short answer."""
 _MISSING_VALUES = frozenset(("", "nan", "null", "\\n", "n/a", "<na>", "#n/a", "#div/0!", "#value!", "#ref!", "#num!"))
 """Lowercase cell values that mean the row has no answer. "None" is not among them, because it is a common answer."""
 _WORDS = {True: ("true", "yes"), False: ("false", "no")}
@@ -107,7 +109,10 @@ def _stated_answer(text: str) -> str | None:
 
 def is_unread_solution(answer: str) -> bool:
     """Return whether a ground-truth answer looks like a whole worked solution instead of a short final answer."""
-    return len(_PLAIN_WORD.findall(answer)) > 2 and "=" in answer and _WORKED_SOLUTION.search(answer) is not None
+    has_empty_mark = answer.rstrip().endswith("####") or ("\\boxed{" in answer and not last_box(answer))
+    num_words = len(_PLAIN_WORD.findall(answer))
+    is_worked = num_words > 2 and "=" in answer and _WORKED_SOLUTION.search(answer) is not None
+    return has_empty_mark or is_worked or num_words > _MAX_ANSWER_WORDS
 
 
 def _final_number(text: str) -> str | None:

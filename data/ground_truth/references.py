@@ -75,8 +75,22 @@ class References:
     """Ground-truth answers by prompt ID. Instances can be pickled and sent to the process that measures accuracy."""
 
     def __init__(self, answers: Mapping[str, str | tuple[str, ...]]) -> None:
-        """Store one or several correct answers for each prompt ID. Of several answers, `get` returns the first."""
-        self._answers = {key: (one,) if isinstance(one, str) else one for key, one in answers.items()}
+        """Store one or several correct answers for each prompt ID. Of several answers, `get` returns the first.
+
+        An empty tuple stands for ground truth that cannot be read.
+        """
+        self._answers = {key: (one,) if isinstance(one, str) else one for key, one in answers.items() if one != ()}
+        self.unreadable = frozenset(answers.keys() - self._answers.keys())
+        """The IDs of the prompts whose ground truth has no readable answer."""
+
+    def renamed(self, ids: Mapping[str, str]) -> References:
+        """Return the ground truth of some prompts. `ids` maps each new ID to the prompt's present one."""
+        known = self._answers.keys() | self.unreadable
+        return References({new: self.accepted(old) for new, old in ids.items() if old in known})
+
+    def __or__(self, other: References) -> References:
+        unreadable = dict.fromkeys(self.unreadable | other.unreadable, ())
+        return References({**unreadable, **self._answers, **other._answers})
 
     def get(self, prompt_id: str) -> str | None:
         """Return a prompt's first correct answer, or None if the prompt has no ground truth."""
@@ -203,7 +217,7 @@ def load_references(
     identities = source_identities(sources)
     for given, identity in zip(sources, identities, strict=True):
         answers |= _read_answers(resolved(given), identity, voting, keeps_unreadable)
-    if answers and len(sources) == 1:
+    if any(answers.values()) and len(sources) == 1:
         return References(answers)
     others = with_fallback_answers(sources, voting.columns if voting else ())
     for given, other, identity in zip(sources, others, identities, strict=True):
@@ -216,7 +230,10 @@ def load_references(
 def _read_answers(
     given: DataSource, identity: str, voting: VotingSection | None, keeps_unreadable: bool
 ) -> dict[str, tuple[str, ...]]:
-    """Return the accepted answers of one source by prompt ID. `identity` is the source's name in those IDs."""
+    """Return the accepted answers of one source by prompt ID. `identity` is the source's name in those IDs.
+
+    A prompt whose ground truth cannot be read gets an empty tuple.
+    """
     source = _answer_source(given)
     configured = source.columns.answer
     names = (configured,) if configured else ANSWER_COLUMNS
@@ -253,7 +270,8 @@ def _read_answers(
     _warn_of_left_out(problems)
     left_out = {one for place in chain.from_iterable(problems.values()) for one in place.prompt_ids}
     found = {prompt_id: accepted for prompt_id, accepted in found.items() if prompt_id not in left_out}
-    return found if voting is None else _spelled_out(found, kind, voting, source.path)
+    readable = found if voting is None else _spelled_out(found, kind, voting, source.path)
+    return dict.fromkeys(left_out, ()) | readable
 
 
 def _answer_rows(source: DataSource, names: Sequence[str]) -> Iterator[Row]:

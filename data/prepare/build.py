@@ -303,7 +303,7 @@ def _make_examples(
             asked = read_whole_question(Row(where, str(index), row, tuple(row)), source).asked
         else:  # The prompts of a catalog set stay as its paper has them.
             asked = read_question(row, value, names["prompt"], where)
-        prompt = _as_text(asked).strip()
+        prompt = _as_text(asked) if recipe.is_own else _as_text(asked).strip()
         answer = read_reference(lookup(row, names["answer"]), is_whole=not recipe.is_own)
         if answer is None and not recipe.is_own:
             raise DataError(

@@ -12,12 +12,13 @@ import pyarrow as pa
 
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
-from quorum.types import Int32Array
+from quorum.types import Declarations, Int32Array
 from quorum.utils.questions import hash_question
 
 from ..sources.choices import CHOICE_COLUMNS
 from ..sources.columns import MISSING, PICTURE_COLUMNS, Row, data_source_name, fold, lookup
 from ..sources.conversation import ParsedPrompt
+from ..sources.declarations import read_declarations
 from ..sources.identity import row_ids
 from ..sources.questions import read_whole_question
 from ..sources.tools import Tools, read_tools
@@ -78,6 +79,7 @@ class _View(NamedTuple):
     included: frozenset[str]
     """The columns that need no warning about missing content."""
     format: SharedFormat
+    declared: Declarations
 
 
 @dataclass(frozen=True)
@@ -143,7 +145,7 @@ class BatchRenderer:
         is_bare = not question.columns and Remark.CARRIES_TEMPLATE not in text.remarks
         found = self.renderer.format_of(asked, row.where, is_bare=is_bare)
         question_hash = hash_question(asked.question_texts(with_system=self.asks_in_system_turn))
-        return _View(text, question_hash, included, found)
+        return _View(text, question_hash, included, found, read_declarations(row, self.source, question))
 
     def _with_tools(self, asked: ParsedPrompt, row: Row, findings: Findings) -> ParsedPrompt:
         """Add the row's tool definitions, or else the run's, to a prompt."""
@@ -201,6 +203,7 @@ class BatchRenderer:
                 "messages": json.dumps(turns) if turns else None,
                 "columns": encode_columns(row, self.stored_columns),
                 "question_hash": view.question_hash,
+                "declared": json.dumps(view.declared, default=str) if any(view.declared) else None,
                 "token_ids": token_ids,
             }
             prompts.append(fields)

@@ -23,7 +23,7 @@ from pydantic import TypeAdapter
 
 from quorum.configs.schema import DataSection, DataSource
 from quorum.migration import RULES
-from quorum.types import Message, Prompt
+from quorum.types import Declarations, Message, Prompt
 from quorum.utils.storage import replacing
 
 from ..sources.rows import content_fingerprint, split_of
@@ -32,15 +32,15 @@ from .render import custom_template
 from .shared_format import SharedFormat
 
 _TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages", "columns", "question_hash")
-SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.list_(pa.int32()))])
+SCHEMA = pa.schema([*((name, pa.string()) for name in (*_TEXTS, "declared")), ("token_ids", pa.list_(pa.int32()))])
 """Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text.
 
-`columns` is a JSON object, or null if `voting.columns` is empty.
+`columns` is a JSON object, or null if `voting.columns` is empty. `declared` is a JSON list, or null if it is empty.
 """
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
 """Name of the folder that caches tokenized prompts. It is created next to the run directory."""
-FORMAT = 7
+FORMAT = 8
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
 """Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
@@ -99,6 +99,7 @@ class PromptTable(Sequence[Prompt]):
         return Prompt(
             token_ids=token_ids,
             columns=json.loads(values.pop("columns").as_py() or "{}"),
+            declared=Declarations(*json.loads(values.pop("declared").as_py() or "[]")),
             messages=tuple(Message(role=role, content=content) for role, content in turns),
             end_token_ids=self.facts.end_token_ids,
             **{name: value.as_py() for name, value in values.items()},

@@ -302,7 +302,7 @@ def restore_backslashes(text: str) -> str:
 
 
 def validate_text(text: str, where: str) -> str:
-    """Return a prompt's text with lost LaTeX backslashes restored and accented letters in Unicode's composed form.
+    """Return a prompt's text with accented letters in Unicode's composed form.
 
     Raises DataError if the text contains a media placeholder such as "<image>", NUL bytes or invalid Unicode. `where`
     is the row's location, for the error message.
@@ -312,7 +312,7 @@ def validate_text(text: str, where: str) -> str:
             f"{where}: the prompt has the placeholder {found} for an image or other media, but only text is supported. "
             f"Remove such rows, or remove {found} from the text."
         )
-    text = restore_backslashes(text.rstrip("\0"))  # fixed-width exports pad with NUL bytes
+    text = text.rstrip("\0")  # fixed-width exports pad with NUL bytes
     if "\0" in text:
         raise DataError(
             f"{where}: the prompt has NUL bytes, so part of the file is in another encoding. Save the file as UTF-8."

@@ -54,6 +54,11 @@ def json_rows(
         elif isinstance(value, list) and is_conversation(value[:1]) and isinstance(value[-1], dict):
             answer = value[-1].get("ground_truth")  # a final entry that holds only the ground truth
             yield place, {"prompt": value[:-1]} | ({"answer": answer} if answer is not None else {})
+        elif isinstance(value, list) and any(isinstance(one, str) for one in value):
+            raise DataError(
+                f"{path} {place}: the row is a list of {len(value)} values without names, so Quorum cannot tell a "
+                'prompt from an answer. Write each row as an object, as in {"prompt": ..., "answer": ...}.'
+            )
         else:
             raise DataError(
                 f"{path} {place}: a row must be a JSON object, got {type(value).__name__}. Write each row as an "
@@ -76,7 +81,19 @@ def _is_single_row(holder: Mapping[str, Any]) -> bool:
 
 
 def _values(lines: Iterator[str], path: Path) -> Iterator[tuple[str, Any]]:
-    """Yield (location, value) for each line or list item. A file whose first line is not JSON is one document."""
+    """Yield (location, value) for each line or list item. A list with texts is one row, unless it is the whole file."""
+    documents = _documents(lines, path)
+    head = list(islice(documents, 2))
+    for number, value in chain(head, documents):
+        is_list = isinstance(value, list) and not is_conversation(value[:1])
+        if is_list and (len(head) == 1 or not any(isinstance(one, str) for one in value)):
+            yield from ((f"item {count} of the list at line {number}", one) for count, one in enumerate(value, 1))
+        else:
+            yield f"line {number}", value
+
+
+def _documents(lines: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
+    """Yield (line number, value) for each line. A file whose first line is not JSON is one document."""
     is_first = True
     for number, line in enumerate(lines, start=1):
         if not (text := line.strip(BLANK)):
@@ -88,10 +105,7 @@ def _values(lines: Iterator[str], path: Path) -> Iterator[tuple[str, Any]]:
                 raise
             value = load_json("".join(chain([line], lines)), path, number)
         is_first = False
-        if isinstance(value, list) and not is_conversation(value[:1]):
-            yield from ((f"item {count} of the list at line {number}", one) for count, one in enumerate(value, 1))
-        else:
-            yield f"line {number}", value
+        yield number, value
 
 
 def load_json(text: str, path: Path, line: int) -> Any:

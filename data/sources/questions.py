@@ -71,17 +71,17 @@ def read_whole_question(row: Row, source: DataSource, setting: str = "prompt") -
             if (rest := _from_layout(row, source, setting)).asked != shown.asked:
                 shown, withheld = rest, [*withheld, name]
     if whole.choices and not shown.choices:  # The ground truth may still be an index into the choices.
-        shown = shown._replace(choices=whole.choices, labels=labels_in(_user_text(shown.asked), whole.choices))
+        shown = shown._replace(choices=whole.choices, labels=labels_in(user_text(shown.asked), whole.choices))
     return shown._replace(withheld=tuple(withheld)) if withheld else whole
 
 
 def read_own_question(row: Row, source: DataSource, setting: str = "prompt") -> str:
     """Return the text that a row's template or prompt column gives, alone. A chat gives its last user turn."""
     if source.prompt_template is not None:
-        return _user_text(_from_template(row, source, setting).asked)
+        return user_text(_from_template(row, source, setting).asked)
     without_input = row._replace(values=_without_field(row.values, "input"))
     is_instruction = fold(source.columns.prompt) == "instruction"
-    return _user_text(_read_prompt_column(without_input if is_instruction else row, source, setting))
+    return user_text(_read_prompt_column(without_input if is_instruction else row, source, setting))
 
 
 def layout_template(row: Row, source: DataSource, names: Iterable[str]) -> str:
@@ -113,7 +113,7 @@ def _from_layout(row: Row, source: DataSource, setting: str) -> Question:
     is_instruction, choices = fold(source.columns.prompt) == "instruction", find_choices(cells)
     if is_instruction and not asked.system and isinstance(cells.get("system"), str):
         asked = asked._replace(system=cells["system"])
-    own, seen = _user_text(asked), "\n".join(turn.content for turn in asked.turns())
+    own, seen = user_text(asked), "\n".join(turn.content for turn in asked.turns())
     labels = labels_in(seen, choices) if choices else ()
     if not own or (asked.text and KNOWN_USER_TURN.search(own)):  # Added text would land outside the user's turn.
         return Question(asked, choices, labels)
@@ -160,7 +160,7 @@ def _from_template(row: Row, source: DataSource, setting: str) -> Question:
     value = lookup(row.values, source.columns.prompt)
     if fold(source.columns.prompt) in names and value is not MISSING and value and not isinstance(value, int | float):
         asked = _read_prompt_column(row, source, setting)
-        own = _user_text(asked)
+        own = user_text(asked)
     text, choices = fill_template(row, source, own, find_choices(part_cells(row, source)))
     if not text.strip():
         raise DataError(f"{row.where}: the columns that prompt_template names are empty. Remove this row.")
@@ -216,7 +216,8 @@ def _passage_lines(value: Any, separator: str) -> list[str]:
     return [separator.join(map(str.strip, _passage_lines(one, separator))) for one in value]
 
 
-def _user_text(asked: ParsedPrompt) -> str:
+def user_text(asked: ParsedPrompt) -> str:
+    """Return the text of a prompt's last user turn."""
     return next((turn.content for turn in reversed(asked.turns()) if turn.role == "user"), "")
 
 

@@ -20,6 +20,7 @@ import pyarrow as pa
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts.loading import PromptSet
 from quorum.data.prompts.render import RenderedText, Renderer
+from quorum.data.sources.declarations import DeclarationReader
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, DataError
@@ -67,7 +68,7 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
             It is also raised if a setting needs completions that adaptive sampling did not generate.
     """
     path = _folder(config.data.groups or "")
-    columns = columns_by_prompt(config)
+    columns, declarations = columns_by_prompt(config), DeclarationReader.of_run(config)
     places: list[tuple[str, int]] = []
     prompts: list[Prompt] = []
     weights: list[float | None] = []
@@ -78,7 +79,8 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
                 f"contain that prompt. Set data.train to the data that the run {path} used."
             )
         places.append(place)
-        prompts.append(replace(prompt, columns=columns[prompt.prompt_id]) if columns else prompt)
+        declared = declarations.get(prompt.prompt_id)
+        prompts.append(replace(prompt, columns=columns.get(prompt.prompt_id, {}), declared=declared))
         weights.append(weight)
     if 0 in weights and (problems := settings_that_need_full_groups(config)):
         raise ConfigError([f"The run {path} used adaptive sampling, but {problem}." for problem in problems])

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.references import load_references
+from quorum.data.sources.declarations import DeclarationReader
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.orchestration.monitoring.audit.audit_scores import (
@@ -26,7 +27,7 @@ from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.voting.api import Voting
 
-from ..types import Role
+from ..types import Role, RolloutGroup
 from .evaluation import has_earlier_tie_rule
 from .grading import Grading, common_grading
 
@@ -76,7 +77,7 @@ class _Scorer:
     def __init__(self, config: RunConfig, cleanup: ExitStack) -> None:
         self._references = load_references(config.evaluation.data, config.voting)
         self._extractors = extractors_by_prompt(config)
-        self._columns = columns_by_prompt(config)
+        self._columns, self._declarations = columns_by_prompt(config), DeclarationReader.of_run(config)
         self._voting = cleanup.enter_context(Voting(config.voting, plugins=config.run.plugins))
         self._grader = cleanup.enter_context(Grader(config.voting, config.run.plugins, config))
 
@@ -84,10 +85,14 @@ class _Scorer:
         """Return the score of each prompt in a group file that has ground truth."""
         scores = []
         for rows in row_groups(path):
-            groups = [replace(one, columns=self._columns.get(one.prompt_id, {})) for one in groups_of(rows)]
+            groups = list(map(self._with_prompt_data, groups_of(rows)))
             extractors = [self._extractors.get(group.prompt_id) for group in groups]
             tallies = self._voting.tally(groups, extractors=extractors)
             records = [StepRecord(group.key, tally) for group, tally in zip(groups, tallies, strict=True)]
             counted = pa.Table.from_batches([to_batch(0, 0, groups, records)])
             scores += score_rows(counted, self._references, self._grader)
         return scores
+
+    def _with_prompt_data(self, group: RolloutGroup) -> RolloutGroup:
+        name = group.prompt_id
+        return replace(group, columns=self._columns.get(name, {}), declared=self._declarations.get(name))

@@ -157,7 +157,8 @@ def _vote(
     judged = judged if grader is None else judged.model_copy(update={"equivalence": Plugin(name=grader)})
     is_one_batch = any(choice.section.batch.keep_fraction < 1 or is_balanced(choice.section) for choice in choices)
     columns = stored.columns(choices)
-    with Grader(judged, plugins, stored.config, columns) as judge, Votes(choices, plugins) as votes:
+    judge = Grader(judged, plugins, stored.config, columns, stored.declarations())
+    with judge, Votes(choices, plugins) as votes:
         with Task(stored.count_groups(), "groups") as task:
             for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch, columns=columns):
                 votes.add(part)

@@ -21,6 +21,7 @@ from quorum.configs.identity import bit_differences, identity_differences, is_un
 from quorum.configs.load import follows_other_rules
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.model_files import check_model_dir
+from quorum.data.sources.declarations import DeclarationReader
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.learner.rank_group import LearnerRanks
@@ -349,10 +350,15 @@ def _replay_steps(
     held_labels = read_labels(checkpoint_of_step(path, span.first)[0]) if span.first else {}
     history = label_history(config.voting, held_labels)
     base, columns = load_base_agreements(config), columns_by_prompt(config)
+    declarations = DeclarationReader.of_run(config)
+
+    def with_prompt_data(group: RolloutGroup) -> RolloutGroup:
+        return replace(group, columns=columns.get(group.prompt_id, {}), declared=declarations.get(group.prompt_id))
+
     with Voting(config.voting, plugins=config.run.plugins) as voting:
         for step in track(steps, "steps"):
             held = read_step(path, step)
-            held = replace(held, groups=tuple(replace(g, columns=columns.get(g.prompt_id, {})) for g in held.groups))
+            held = replace(held, groups=tuple(map(with_prompt_data, held.groups)))
             if config.learner.replay_routing:
                 held = replace(held, groups=tuple(map(RouteFiles(path).attach_to, held.groups)))
             num_tokens = sum(len(one.token_ids) for group in held.groups for one in group.completions)

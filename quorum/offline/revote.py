@@ -11,7 +11,7 @@ import json
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, fields, replace
 from itertools import groupby
@@ -28,6 +28,7 @@ from quorum.configs.sections import changed
 from quorum.configs.trust import run_of_config
 from quorum.data.ground_truth.references import References, load_references
 from quorum.data.sources.columns import Row, row_key
+from quorum.data.sources.declarations import DeclarationReader
 from quorum.data.sources.identity import extractors_by_prompt, source_identities
 from quorum.data.sources.rows import read_rows
 from quorum.data.sources.voting_columns import columns_by_prompt, columns_to_read, encode_columns
@@ -56,7 +57,7 @@ from quorum.voting.rules import weigh as weigh_by_option
 from quorum.voting.variants import variant
 
 from ..errors import ConfigError, DataError, nearest
-from ..types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
+from ..types import Declarations, EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
 from ..utils.progress import track
 from ..utils.storage import replacing, storage_errors
 
@@ -137,6 +138,14 @@ class StoredRollouts:
         rows = read_rows(source, columns_to_read(source, names) | {ID_COLUMN})
         return {row_key(row, source): json.loads(encode_columns(row, names) or "{}") for row in rows}
 
+    def declarations(self) -> Callable[[str], Declarations]:
+        """Return a function that gives the choices and tools of the prompt with an ID."""
+        if not self.is_table:
+            return DeclarationReader.of_run(self.config).get
+        sources = [_table_source(self.paths[0])]
+        reader, [identity] = DeclarationReader(sources), source_identities(sources)
+        return lambda key: reader.get(prompt_id_of(identity, key))
+
     def count_groups(self) -> int:
         """Return the number of stored groups. A damaged group file counts as empty, and `parts` reports it."""
         if self.is_table:
@@ -161,10 +170,11 @@ class StoredRollouts:
             DataError: A file or row is invalid. The message names it.
         """
         own, columns = extractors_by_prompt(self.config), self.columns() if columns is None else columns
+        declared = self.declarations()
         part, size = list[Rollout](), 0
         for batch in self._batches(with_tokens, is_one_batch):
             for step, number, group in batch:
-                with_data = replace(group, columns=columns.get(group.prompt_id, {})) if columns else group
+                with_data = replace(group, columns=columns.get(group.prompt_id, {}), declared=declared(group.prompt_id))
                 part.append(Rollout(step, with_data, own.get(group.prompt_id), number))
                 size += sum(len(completion.text) + COMPLETION_CHARACTERS for completion in group.completions)
             if size >= PART_CHARACTERS:
@@ -220,14 +230,14 @@ class StoredRollouts:
         ids = {
             group.prompt_id: group.prompt_id if is_data else prompt_id_of(identity, group.prompt_id) for group in groups
         }
-        known = {prompt_id: found for prompt_id, own in ids.items() if (found := read.accepted(own))}
+        known = read.renamed(ids)
         if answers is not None and not known:
             raise DataError(
                 f"Cannot use {answers}: none of its {len(read)} answers belongs to a prompt of these rollouts. Give "
                 f"the file the columns `{ID_COLUMN}` and `answer`. Alternatively, pass a file with the same rows as "
                 "the prompt dataset. For a run, that file must also have the same name as the dataset."
             )
-        return References(known)
+        return known
 
 
 def _reading(section: VotingSection) -> tuple[object, ...]:
@@ -319,12 +329,12 @@ def _find_run_config(paths: Sequence[Path]) -> RunConfig | None:
 def _run_references(
     config: RunConfig, groups: Sequence[RolloutGroup | PromptKey], section: VotingSection
 ) -> References:
-    found: dict[str, tuple[str, ...]] = {}
+    found = References({})
     for is_held_out, sources in ((False, config.data.train), (True, config.evaluation.data)):
         asked = {group.prompt_id for group in groups if (group.role is Role.EVAL) == is_held_out}
         read = load_references(sources, section) if asked else References({})
-        found |= {prompt_id: answers for prompt_id in asked if (answers := read.accepted(prompt_id))}
-    return References(found)
+        found |= read.renamed({prompt_id: prompt_id for prompt_id in asked})
+    return found
 
 
 def _table_source(path: Path) -> DataSource:

@@ -155,6 +155,15 @@ class Message:
     content: str
 
 
+class Declarations(NamedTuple):
+    """What a prompt tells the model about its possible answers. It never says which answer is right."""
+
+    choices: Mapping[str, str] = {}
+    """The text of each choice, by the label under which the model sees it."""
+    tools: Mapping[str, Mapping[str, Any]] = {}
+    """The JSON Schema of each parameter, by tool name and parameter name."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prompt:
     """One unlabeled prompt, created by `data.prompts` and sent to the samplers.
@@ -182,6 +191,7 @@ class Prompt:
     """The prompt's values of the data columns that the setting `voting.columns` names, by column name."""
     question_hash: str = ""
     """Identifies the question, whatever its prompt format. It is empty if the prompt was not read from a data set."""
+    declared: Declarations = Declarations()
 
     @property
     def question(self) -> str:
@@ -376,6 +386,8 @@ class RolloutGroup:
     """The prompt's chat messages. They are set only during voting, and only if a reward function receives them."""
     prompt_routes: Routes | None = None
     """The routes of the prompt's tokens, or None without routing replay."""
+    declared: Declarations = Declarations()
+    """The prompt's choices and tools. Set only during voting, never saved."""
 
     @property
     def key(self) -> GroupKey:
@@ -402,14 +414,15 @@ class RolloutGroup:
 
 
 class PromptData(NamedTuple):
-    """A prompt's chat messages and extra data columns, which a voting worker receives along with the completions."""
+    """The parts of a prompt that a voting worker receives along with the completions."""
 
     columns: Mapping[str, Any]
     messages: tuple[Message, ...] = ()
+    declared: Declarations = Declarations()
 
     def attach_to(self, group: RolloutGroup) -> RolloutGroup:
-        """Return a copy of `group` that has these columns and messages."""
-        return replace(group, columns=self.columns, messages=self.messages)
+        """Return a copy of `group` that has these parts."""
+        return replace(group, columns=self.columns, messages=self.messages, declared=self.declared)
 
 
 class ToolUse(NamedTuple):

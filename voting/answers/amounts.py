@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from .ambiguity import has_false_scale, is_product
 from .spelling import to_halfwidth
-from .units import UNKNOWN, WORDS, canonical_unit, split_unit
+from .units import PREFIXED, UNKNOWN, WORDS, canonical_unit, spell_out_unit, split_unit
 
 _TABLE = tomllib.loads((files(__package__) / "scales.toml").read_text("utf-8"))
 _AFTER, _BEFORE = (
@@ -97,7 +97,8 @@ def read_amount(answer: str) -> Amount | None:
     """
     if len(answer) > _MAX_CHARACTERS:
         return None
-    text = re.sub(r"\{([.,23])\}|\\([$%])", r"\1\2", to_halfwidth(answer).replace("−", "-"))
+    text = spell_out_unit(to_halfwidth(answer).replace("−", "-"))
+    text = re.sub(r"\{([.,23])\}|\\([$%])", r"\1\2", text)
     text = _MARKUP.sub(lambda found: f" {found[1] or ''}", text).replace("²", "^2").replace("³", "^3")
     text = re.sub(r" (?=[\uac00-\ud7af])", "", " ".join(text.split()))
     if (found := _AMOUNT.fullmatch(text)) is None:
@@ -110,6 +111,12 @@ def read_amount(answer: str) -> Amount | None:
         return None
     values = tuple(one.copy_negate() if sign == "-" else one for one in values)
     return Amount(values, _unit(currency or code, " ") or unit, bool(scaled))
+
+
+def has_value_in_words(answer: str) -> bool:
+    """Return whether the words after a number change its value, as in "2 thirds". math-verify would ignore them."""
+    _, unit = split_unit(answer)
+    return unit.startswith(UNKNOWN) and _NOT_A_UNIT.search(unit.removeprefix(UNKNOWN).strip()) is not None
 
 
 def may_be_scaled(text: str) -> bool:
@@ -150,11 +157,14 @@ def _unit(words: str, space: str) -> str | None:
     """Return the unit that follows a number and `space`, or None if the words may change the number's value."""
     if not words or words[0] in "%°" or words in _SIGNS:
         return _SIGNS.get(words, words)
+    if words == "percent":
+        return "%"
     if _NOT_A_UNIT.search(words):
         return None
     if (known := canonical_unit(words)) and (space or len(words) > 1 or not words.isascii()):
         return words if words.isascii() and len(words) <= 3 else known  # Case tells "mW" from "MW".
-    if split_unit(f"1{space}{words}")[1][:1] not in ("", UNKNOWN):
+    has_prefix = len(words) > 2 and re.fullmatch(PREFIXED, words)
+    if has_prefix or split_unit(f"1{space}{words}")[1][:1] not in ("", UNKNOWN):
         return words
     is_variable = re.match(r"[A-Za-zα-ω]{1,2}(?:[\^/]|\Z)|[A-Za-z] " if space else "[A-Za-zα-ω]", words)
     return None if is_variable else f"{UNKNOWN} {words.casefold().removesuffix('s')}"

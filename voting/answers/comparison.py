@@ -1,4 +1,4 @@
-"""Compares two answers for the `math_verify` equivalence, and detects answers that were probably misextracted.
+"""Compares two answers for `math_verify` and `value`, and detects answers that were probably misextracted.
 
 `check` and `equal` run in worker processes. They rewrite answers into standard notation with the `wording` module and
 compare them with the `mathematics` module. Answers that still differ are compared again under other conventions, such
@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from . import mathematics
 from .reading import Kind
+from .spelling import RELATIONS, SEPARATORS, respell, split, top_level
 from .wording import alternative_reading, convert_to_base_unit, standardize_wording
 
 _BASED = re.compile(r"\(?([0-9]+)\)?\s*_\s*\{?([0-9]{1,2})\}?")
@@ -61,17 +62,26 @@ def equal(first: str, second: str, strict: bool, float_rounding: int, numeric_pr
     return bool(_ROOT.search(one) and _ROOT.search(other)) and _equal_with_positive_variables(one, other)
 
 
-def has_unit(answer: str) -> bool:
-    """Return whether an answer has an unambiguous unit or percent sign.
+def equal_in_order(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
+    """Return whether two answers are `equal`, and whether their items have the same order if both are plain lists."""
+    is_equal = partial(equal, strict=strict, float_rounding=float_rounding, numeric_precision=numeric_precision)
+    one, other = _plain(first), _plain(second)
+    items, other_items = _ordered_items(one), _ordered_items(other)
+    if len(items) < 2 or len(items) != len(other_items):
+        return is_equal(first, second)
+    if all(map(is_equal, items, other_items)):
+        return True
+    decimal, other_decimal = alternative_reading(one), alternative_reading(other)  # "2,5" and "2,50" may be decimals.
+    return decimal is not None and other_decimal is not None and is_equal(decimal, other_decimal)
 
-    Example:
-        >>> has_unit("12 cm"), has_unit("50\\%"), has_unit("12")
-        (True, True, False)
-    """
-    text = _plain(answer)
-    reading = mathematics.read_cached(text)
-    is_measured = bool(reading.unit) or (reading.number is not None and reading.number.is_percent)
-    return is_measured and alternative_reading(text) is None
+
+@lru_cache(maxsize=8192)
+def _ordered_items(text: str) -> tuple[str, ...]:
+    """Return the items of a list whose order counts. Equations, and items joined by "and" or "or", have no order."""
+    text = respell(text)
+    tokens = {token for token, _, _ in top_level(text)}
+    is_unordered = not tokens.isdisjoint({*RELATIONS, "and", "or", r"\pm", r"\mp"})
+    return () if is_unordered else tuple(split(text, SEPARATORS))
 
 
 def _alternative_pairs(one: str, other: str) -> Iterator[tuple[str, str]]:

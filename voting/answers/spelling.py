@@ -132,7 +132,7 @@ _FONT = re.compile(
 )
 _SYMBOL_FONTS = frozenset({"mathbf", "mathit", "mathsf", "boldsymbol", "bm"})
 _UNIT_VECTOR = re.compile(r"\\?[ijk](?:math)?")
-_RELATION = re.compile(r"[=<>+^_]")
+_FORMULA_SIGN = re.compile(r"[-=<>+^_/,\\0-9]")
 _LETTER = re.compile(r"[A-Za-z]")
 _WORDS_FOR_SIGNS: tuple[tuple[re.Pattern[str], str], ...] = tuple(
     (re.compile(pattern, re.IGNORECASE), replacement)
@@ -248,7 +248,7 @@ def _replace_font(match: re.Match[str]) -> str:
     font, content = match.group(1), match.group(2).strip()
     if font in ("operatorname", "hat"):
         return content.strip("\\")[0] if _UNIT_VECTOR.fullmatch(content) else match.group()
-    if not _LETTER.search(content) or (font in _SYMBOL_FONTS and _RELATION.search(content)):
+    if not _LETTER.search(content) or (font in _SYMBOL_FONTS and _FORMULA_SIGN.search(content)):
         return content
     if len(content) > 1:
         return rf"\text{{{content}}}"

@@ -202,6 +202,12 @@ def is_same_result(first: str, second: str) -> bool:
     return rows == other_rows and (order == other_order or not order or not other_order)
 
 
+def has_expected_result(summary: str, expected: str) -> bool:
+    """Return whether a query has the ground truth's rows, and also its order if the ground truth asks for one."""
+    rows, _ = split_order(summary)
+    return expected in (summary, rows)
+
+
 def _canonical_summary(results: list[Rows], ordered: bool, ignore_column_order: bool) -> str:
     candidates = _reorder_columns(results, ordered) if ignore_column_order else [results]
     return _summarize(min([_lines(rows, ordered) for rows in one] for one in candidates))

@@ -31,6 +31,8 @@ _KNOWN = {
 _KNOWN |= {"hz": "Hz", "ms": "ms", "rs": "rupee"}
 _SINGLE = {"m": "m", "s": "s", "h": "h", "g": "g", "l": "l", "L": "l", "N": "N", "J": "J", "W": "W", "V": "V", "K": "K"}
 """Single-letter units, which are case-sensitive."""
+PREFIXED = r"([pnumcdhkMGT\u00b5\u03bc]?)(Pa|Hz|eV|mol|ohm|[JWVANFCTgmslL])"
+"""The pattern for an optional SI prefix and a unit. It is case-sensitive, to tell mW from MW."""
 _IN_OTHER_LANGUAGES = {
     name: unit for unit, names in WORDS["units"].items() for more in names[1:] for name in more.split()
 }
@@ -66,6 +68,44 @@ _PHRASES: tuple[tuple[re.Pattern[str], str], ...] = (
     (re.compile(r"\s+squared"), " 2"),
     (re.compile(r"\s+cubed"), " 3"),
 )
+
+_UPRIGHT = r"\\(?:text|textrm|mathrm)\s*\{((?:[^{}]|\{[^{}]*\})*)\}"
+_NUMBER_PART = r"[0-9. ]|,[0-9]|\\(?:times|cdot) ?10\^\{?-?[0-9]+\}?|\\(?:[dt]?frac|sqrt)(?:\{[0-9]+\})+"
+_UNIT_LETTERS = rf"{_UPRIGHT}|(?:(?<=\\[, ]\\mu )|(?<=[\u00b5\u03bc]))[A-Za-z]+|[mkM](?=[\u03a9\u2126])"
+_UNIT_SYMBOL = r"\\(?:Omega|mu|cdot|[dt]?frac|[,;:! ])|\^\{?-?[0-9]|[\s~/{}\u00b5\u03bc\u03a9\u2126]"
+_SYMBOLIC_UNIT = re.compile(
+    rf"((?:\A|[=;]|, )[-+ ]*+(?:{_NUMBER_PART})++)((?:{_UNIT_LETTERS}|{_UNIT_SYMBOL})++)(?=[,;]|\Z)"
+)
+"""Matches a number and a unit. Its letters must be upright or follow a micro sign, because others are variables."""
+_UNIT_SIGNS: tuple[tuple[re.Pattern[str], str], ...] = (
+    (re.compile(_UPRIGHT), r"\1"),
+    (re.compile(r"\\[,;:! ]|~|\\cdot"), " "),
+    (re.compile(r"\^\{(-?[0-9])\}"), r"^\1"),
+    (re.compile(r"\\[dt]?frac\s*\{\s*([^{}]*?)\s*\}\s*\{\s*([^{}]*?)\s*\}"), r"\1/\2"),
+    (re.compile(r"\s*(?:\\Omega|[\u03a9\u2126])"), "ohm"),
+    (re.compile(r"(?:\\mu|[\u00b5\u03bc])\s*(?=[A-Za-z])"), "u"),
+)
+_UNIT_SIGN = re.compile(r"\\(?:Omega|mu|[dt]?frac)|[\u00b5\u03bc\u03a9\u2126]")
+
+
+def spell_out_unit(answer: str) -> str:
+    r"""Write a number's unit as plain text if it has a Greek letter or a fraction. Other answers are unchanged.
+
+    Example:
+        >>> spell_out_unit(r"12\,\mu\text{m}"), spell_out_unit(r"20 \frac{\text{m}}{\text{s}}"), spell_out_unit(r"2\mu")
+        ('12\\text{ um}', '20\\text{ m/s}', '2\\mu')
+    """
+    return _SYMBOLIC_UNIT.sub(_spell_out, answer) if _UNIT_SIGN.search(answer) else answer
+
+
+def _spell_out(found: re.Match[str]) -> str:
+    number, unit = found[1], found[2]
+    if not _UNIT_SIGN.search(unit) or not any(map(str.isdigit, number)):
+        return found[0]
+    for pattern, replacement in _UNIT_SIGNS:
+        unit = pattern.sub(replacement, unit)
+    is_plain = unit.isascii() and "\\" not in unit and unit.strip()[:1].isalpha()
+    return rf"{number.rstrip()}\text{{ {unit.strip()}}}" if is_plain else found[0]
 
 
 def split_unit(text: str) -> tuple[str, str]:
@@ -190,7 +230,7 @@ def _parse_unit(phrase: str) -> str:
         if token == "/":
             sign = -1
         elif token[0].isalpha():
-            last = _KNOWN.get(token, "")
+            last = _KNOWN.get(token) or (_SINGLE.get(token.upper(), "") if "/" in words else "")
             is_known &= bool(last)
             powers[last] = powers.get(last, 0) + sign
         elif last:

@@ -23,7 +23,7 @@ from .exact_numbers import read_number
 from .mathematics import read_cached
 from .reading import Kind, Reading, has_words
 from .spelling import MATH, respell, split, to_halfwidth
-from .units import WORDS, canonical_unit
+from .units import PREFIXED, WORDS, canonical_unit, spell_out_unit
 
 # ---- International number formats and rows of numbers
 
@@ -146,10 +146,9 @@ _SIZES = {
 _PREFIXES = {"p": -12, "n": -9, "u": -6, "\u00b5": -6, "\u03bc": -6, "m": -3, "c": -2, "d": -1, "": 0, "h": 2, "k": 3,
              "M": 6, "G": 9, "T": 12}  # fmt: skip
 _PREFIXED = re.compile(
-    r"(?<=[0-9)}\s])\s*(?:\\(?:text|mathrm)\{\s*)?([pnumcdhkMGT\u00b5\u03bc]?)(Pa|Hz|eV|mol|[JWVANFCTgmslL])"
-    r"(?:\s*/\s*([A-Za-z]+))?\s*\}?\.?\s*\Z"
+    rf"(?<=[0-9)}}\s])\s*(?:\\(?:text|mathrm)\{{\s*)?{PREFIXED}(?:\s*/\s*([A-Za-z]+))?\s*\}}?\.?\s*\Z"
 )
-"""Matches a trailing unit with an optional SI prefix. The match is case-sensitive, to tell mW from MW."""
+"""Matches a trailing unit with an optional SI prefix."""
 _NUMBER = re.compile(r"([0-9]+(?:\.[0-9]+)?)")
 _NOT_OF_A_NAME = re.compile(r"\\(?:text|mathrm)(?![A-Za-z])|[{}\s,.~]|\\|(?<!\w)(?:and|und|et|y|e|\u0438)(?!\w)")
 _MARKS = {"'": "ft", "\u2032": "ft", "''": "in", '"': "in", "\u2033": "in"}
@@ -328,7 +327,7 @@ def standardize_wording(answer: str) -> str:
         >>> standardize_wording("[0, oo)")
         '[0, \\infty)'
     """
-    text = to_halfwidth(answer)
+    text = spell_out_unit(to_halfwidth(answer))
     if not text.isascii():
         text = _translate_other_scripts(text)
     elif text.isdigit() or text.isalpha():

@@ -10,6 +10,7 @@ from collections import deque
 
 from quorum.registry import Options
 
+from .parts import count_parts, join_parts
 from .reply import after_thinking, around_reasoning
 
 # `last_match` searches about this many characters at the end of a text before it searches the whole text.
@@ -85,6 +86,7 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
     r"""Extract the content of the last `\boxed{}` or `\fbox{}`, including nested braces.
 
     - Adjacent boxes that form a list are joined with commas.
+    - Labelled parts of the answer, as in `(a) \boxed{5} (b) \boxed{7}`, form a tuple.
     - If the last box is empty or never closed, the completion abstains instead of voting with an earlier draft.
     - Placeholders such as `\boxed{answer}`, and boxes inside program code, are skipped.
     - Escaped braces (`\{`) do not count towards nesting.
@@ -120,7 +122,7 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
         if content is None:
             return None
         if not _PLACEHOLDER.fullmatch(content):
-            return _join_box_list(text, start, _strip_outer_braces(content)) or None
+            return _join_parts(text, start, _strip_outer_braces(content)) or None
         end = start
     return None
 
@@ -135,10 +137,30 @@ def _only_number(text: str) -> str | None:
     return content if end >= 0 and content.isdigit() and content.isascii() else None
 
 
-def _join_box_list(text: str, start: int, last: str) -> str:
+def _join_parts(text: str, start: int, last: str) -> str:
+    """Return the answer that ends with the box at `start`, whose content is `last`, with all its labelled parts."""
+    parts, leads = list[str](), list[str]()
+    while last and len(parts) < _MAX_BOXES:
+        start, part = _join_box_list(text, start, last)
+        before = _last_box(text, start)
+        if before is None and not parts:
+            return part
+        parts.insert(0, part)
+        leads.insert(0, text[before[1] if before else 0 : start])
+        if before is None or _PLACEHOLDER.fullmatch(before[2] or ""):
+            break
+        start, last = before[0], _strip_outer_braces(before[2] or "")
+    if not parts:
+        return ""
+    count = count_parts(leads)
+    return join_parts(parts[-count:]) if count > 1 else parts[-1]
+
+
+def _join_box_list(text: str, start: int, last: str) -> tuple[int, str]:
     r"""Join the contents of adjacent boxes into one answer: `\boxed{3} and \boxed{5}` gives "3, 5".
 
-    `start` is the position of the last box in `text`, and `last` is the content of that box.
+    `start` is the position of the last box in `text`, and `last` is the content of that box. Return the position of the
+    list's first box, and the answer.
     """
     contents, names = [last], [_NAME.search(text, max(0, start - 20), start)]
     while last and len(contents) < _MAX_BOXES and (before := _last_box(text, start)) is not None:
@@ -151,8 +173,8 @@ def _join_box_list(text: str, start: int, last: str) -> str:
     letters = [name[1] for name in names if name]
     # Values of distinct variables form a tuple, sorted by variable name.
     if len(contents) > 1 and len(set(letters)) == len(contents):
-        return f"({', '.join(content for _, content in sorted(zip(letters, contents, strict=True)))})"
-    return ", ".join(dict.fromkeys(contents))
+        return start, f"({', '.join(content for _, content in sorted(zip(letters, contents, strict=True)))})"
+    return start, ", ".join(dict.fromkeys(contents))
 
 
 def _strip_outer_braces(content: str) -> str:

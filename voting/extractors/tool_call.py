@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from quorum.registry import Options
+from quorum.types import Declarations
 from quorum.utils.response_templates import (
     FORMATS,
     find_format,
@@ -64,15 +65,15 @@ class ToolCallOptions(Options):
     ordered: bool = False
     """Whether the same calls in a different order count as a different answer."""
     tools: str | list[dict[str, Any]] = "tools"
-    """The tool definitions, which give the types of the arguments, or the name of the data column that holds them. List
-    that column in `voting.columns` too.
+    """The tool definitions, which give the types of the arguments, or the name of a column in `voting.columns` that
+    holds them. Without either, the definitions in the data source's `columns.tools` apply.
     """
 
-    def for_prompt(self, columns: Mapping[str, Any]) -> ToolCallOptions:
-        """Return these options with the tool definitions of one prompt, given that prompt's data columns by name."""
+    def for_prompt(self, columns: Mapping[str, Any], declared: Declarations) -> ToolCallOptions:
+        """Return these options with the tool definitions of one prompt, given its data columns and declarations."""
         if not isinstance(self.tools, str):
             return self
-        schemas = parameter_schemas(columns.get(self.tools))
+        schemas = parameter_schemas(columns.get(self.tools)) or declared.tools
         tools = [{"name": name, "parameters": {"properties": one}} for name, one in schemas.items()]
         return self.model_copy(update={"tools": tools})
 
@@ -93,8 +94,8 @@ def tool_call_advice(texts: Sequence[str], options: ToolCallOptions) -> str | No
     if name and FORMATS[name].is_untyped and not parameter_schemas(options.tools):
         return (
             f"The tool-call format of {name} writes strings and numbers alike, and a prompt has no tool definitions, "
-            "so the vote guesses the types. Set voting.columns=[tools] to pass that data column. If the column has "
-            "another name, also give the name in voting.extractor.options.tools."
+            "so the vote guesses the types. Name their column in the data source's columns.tools, or list the "
+            "definitions in voting.extractor.options.tools."
         )
     return None
 

@@ -120,9 +120,10 @@ def prompt_histories(
 
 
 def prompt_data(prompt: Prompt, section: VotingSection) -> PromptData | None:
-    """Return the prompt's data columns and chat messages for a voting worker, or None if the vote needs neither."""
+    """Return the parts of a prompt that a voting worker needs, or None if it needs none."""
     messages = prompt.messages if section.functions else ()
-    return PromptData(prompt.columns, messages) if prompt.columns or messages else None
+    is_needed = prompt.columns or messages or any(prompt.declared)
+    return PromptData(prompt.columns, messages, prompt.declared) if is_needed else None
 
 
 # ---- Errors for steps that provide nothing to train on

@@ -94,6 +94,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
     token_ids = rows.column("completions").combine_chunks()
     entries = rows.drop_columns("completions").to_pylist()
     known = [(index, row) for index, row in enumerate(entries) if row["answers"] is not None]
+    grader.unusable_prompts |= references.unreadable.intersection(row["prompt_id"] for _, row in known)
     known = [(index, row) for index, row in known if references.accepted(row["prompt_id"])]
     asked = [
         (
@@ -297,7 +298,7 @@ def left_out_notes(count: int) -> list[str]:
 
     The list holds that one sentence, or nothing if `count` is 0.
     """
-    why = "such as a malformed record, an unknown class, or a query that fails or returns no rows"
+    why = "such as a solution without a final answer, a malformed record, an unknown class or a failing query"
     prompts = counted(count, "prompt")
     return [f"The accuracy leaves out {prompts} with unusable ground truth, {why}."] if count else []
 

@@ -159,7 +159,9 @@ class Auditor:
         if (greedy := self._reader.greedy_file(file)) is not None:
             graded = scores if greedy == file else read_scored(greedy.path, references, self._grader)
             add_greedy_scores(result, prompts, graded)
-        unusable = list(filter(references.accepted, self._grader.unusable_prompts))
+        unusable = [
+            one for one in self._grader.unusable_prompts if references.accepted(one) or one in references.unreadable
+        ]
         if unusable:
             result["num_unusable_references"] = len(unusable)
         self._write(file, scores, prompts, result)

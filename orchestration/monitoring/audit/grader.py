@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import operator
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -15,13 +15,18 @@ from typing import Any
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import Plugin
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
+from quorum.data.sources.declarations import DeclarationReader
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.registry import built_in_name
-from quorum.voting.answers.sql_execution import RESULT, is_same_result
+from quorum.types import Declarations, RolloutGroup
+from quorum.voting.answers.plain_text import unstyled
+from quorum.voting.answers.sql_execution import RESULT, has_expected_result
 from quorum.voting.api import Voting
+from quorum.voting.choices import as_label, other_names
 from quorum.voting.extract import extractor_of
-from quorum.voting.grading import GroundTruth, has_latex
+from quorum.voting.extractors.parts import last_part
+from quorum.voting.grading import GroundTruth
 from quorum.voting.inputs import group_of_texts
 from quorum.voting.similarity import chrf, field_overlap
 
@@ -49,6 +54,7 @@ class Grader:
         plugins: Sequence[str] = (),
         run: RunConfig | None = None,
         columns: Mapping[str, Mapping[str, Any]] | None = None,
+        declared: Callable[[str], Declarations] | None = None,
     ) -> None:
         """Create a grader that extracts and compares answers as the voting settings in `section` specify.
 
@@ -57,23 +63,19 @@ class Grader:
             plugins: the plug-in modules to import.
             run: the run's configuration. It is needed if data sources set their own extractor or SQL databases.
             columns: the data columns of each prompt, by prompt ID. None reads them from the run's data.
+            declared: gives the choices and tools of the prompt with an ID. None reads them from the run's data.
 
         Raises:
             ConfigError: the extractor or the equivalence is unknown.
         """
-        equivalence = built_in_name("equivalence", section.equivalence.name)
-        used = Plugin(name="math_verify") if equivalence == "raw" else section.equivalence
-        reading = section.for_comparing(used)
+        reading = section.for_comparing(_grading_equivalence(section))
         self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
-        # These equivalences cannot read all LaTeX. The workers of math-verify start only when they are first needed.
-        self._latex: Voting | None = None
-        is_short = answer_kind(section) is AnswerKind.SHORT
-        if equivalence in ("exact", "numeric", "value") and is_short:
-            self._latex = Voting(section.for_comparing(Plugin(name="math_verify")), plugins=plugins)
         self._given_columns = columns
+        self._declared = declared or DeclarationReader.of_run(run).get
         self._cache: dict[_Comparison, bool] = {}
         # Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable.
         self._forms: dict[tuple[str, str], str | None] = {}
+        self._has_warned = False
         self.unusable_prompts: set[str] = set()
         """The IDs of the prompts that could not be graded because their ground truth is invalid."""
 
@@ -114,12 +116,12 @@ class Grader:
             new = [one for one in answers if one is not None and (extractor, reference, one) not in self._cache]
             if new:
                 truth = GroundTruth(reference, extractor_of(self._section, extractor))
-                verdicts |= {(extractor, reference, answer): truth.matches(answer) for answer in new}
+                forms = {*new, *map(last_part, new)}
+                verdicts |= {(extractor, reference, form): truth.matches(form) for form in forms}
         verdicts |= _compare(self._voting, [one for one, is_right in verdicts.items() if not is_right])
-        if self._latex is not None:
-            rejected = [one for one, is_right in verdicts.items() if not is_right]
-            verdicts |= _compare(self._latex, [one for one in rejected if any(map(has_latex, one[1:]))])
-        self._cache |= verdicts
+        for (extractor, reference, answer), is_right in verdicts.items():
+            has_right_end = verdicts[extractor, reference, last_part(answer)]
+            self._cache[extractor, reference, answer] = is_right or has_right_end
 
     def grade_prompts(
         self, prompts: Sequence[tuple[str, Sequence[str], Sequence[str | None]]]
@@ -133,24 +135,38 @@ class Grader:
             For each prompt, whether each answer is correct. The entry is None if the prompt has no usable ground truth,
             for example because its record is malformed or its query fails.
         """
+        accepted = [(name, self._accepted(name, references, answers), answers) for name, references, answers in prompts]
         self._compare_batch(
             (self._extractors.get(name), reference, answers)
-            for name, references, answers in prompts
+            for name, references, answers in accepted
             if self._kind(name) in _COMPARED_BY_EQUIVALENCE
             for reference in references
         )
         self._convert_batch(prompts)
-        verdicts = [self._grade_prompt(*prompt) for prompt in prompts]
+        verdicts = [self._grade_prompt(*prompt) for prompt in accepted]
         unusable = [name for (name, refs, _), one in zip(prompts, verdicts, strict=True) if refs and one is None]
-        if unusable and not self.unusable_prompts:
+        if unusable and not self._has_warned:
+            self._has_warned = True
             _LOG.warning(
                 f"The accuracy leaves out {len(unusable):,} of the {len(prompts):,} prompts just graded, "
                 f"such as {unusable[0]}. "
                 "Their ground truth is not a valid answer for this task. Depending on the task, it must be a "
-                "JSON record, a class name or a SQL query that returns rows. This warning is not repeated."
+                "short answer, a JSON record, a class name or a SQL query that returns rows. "
+                "This warning is not repeated."
             )
         self.unusable_prompts.update(unusable)
         return verdicts
+
+    def _accepted(self, name: str, references: Sequence[str], answers: Sequence[str | None]) -> Sequence[str]:
+        """Return a prompt's short ground-truth answers that are not blank, with both names of each correct choice."""
+        if self._kind(name) is not AnswerKind.SHORT:
+            return references
+        readable = [reference for reference in references if unstyled(reference)]
+        has_letter = any(one and len(as_label(one)) == 1 and as_label(one).isalpha() for one in {*readable, *answers})
+        if not has_letter or not (choices := self._declared(name).choices):
+            return readable
+        extract = extractor_of(self._section, self._extractors.get(name))
+        return [*readable, *(other for one in readable for other in other_names(one, choices, extract))]
 
     def _grade_prompt(self, name: str, references: Sequence[str], answers: Sequence[str | None]) -> list[bool] | None:
         if self._kind(name) in _COMPARED_BY_EQUIVALENCE:
@@ -162,7 +178,7 @@ class Grader:
             return verdicts if references and answers else None
         accepted = {form for reference in references if (form := self._forms[name, reference]) is not None}
         forms = [answer and self._forms.get((name, answer), answer) for answer in answers]
-        is_same = is_same_result if self._kind(name) is AnswerKind.QUERY else operator.eq
+        is_same = has_expected_result if self._kind(name) is AnswerKind.QUERY else operator.eq
         verdicts = [form is not None and any(is_same(form, one) for one in accepted) for form in forms]
         return verdicts if accepted else None
 
@@ -182,9 +198,14 @@ class Grader:
             elif self._kind(name) not in _COMPARED_BY_EQUIVALENCE:
                 extractors |= {(name, reference): self._extractors.get(name) for reference in references}
         new = [entry for entry in extractors if entry not in self._forms]
-        groups = [replace(group_of_texts(0, [text]), columns=self._columns.get(name, {})) for name, text in new]
+        groups = [self._as_group(name, text) for name, text in new]
         tallies = self._voting.tally(groups, extractors=[extractors[entry] for entry in new])
         self._forms |= {entry: tally.answers[0] for entry, tally in zip(new, tallies, strict=True)}
+
+    def _as_group(self, name: str, text: str) -> RolloutGroup:
+        """Return a group whose only completion is `text`, with the data that its prompt `name` gives the vote."""
+        declared = self._declared(name) if self._kind(name) is AnswerKind.TOOL_CALL else Declarations()
+        return replace(group_of_texts(0, [text]), columns=self._columns.get(name, {}), declared=declared)
 
     def similarity(self, prompt_id: str, references: Sequence[str], answers: Sequence[str | None]) -> float | None:
         """Return the answers' mean similarity to the closest ground truth. Call `grade_prompts` on the prompt first.
@@ -204,19 +225,27 @@ class Grader:
     @property
     def pids(self) -> list[int]:
         """The process IDs of the worker processes that compare answers."""
-        return self._voting.pids + ([] if self._latex is None else self._latex.pids)
+        return self._voting.pids
 
     def close(self) -> None:
         """Stop the worker processes."""
         self._voting.close()
-        if self._latex is not None:
-            self._latex.close()
 
     def __enter__(self) -> Grader:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _grading_equivalence(section: VotingSection) -> Plugin:
+    """Return the vote's equivalence, unless that compares short answers only as text."""
+    name = built_in_name("equivalence", section.equivalence.name)
+    if name == "raw":
+        return Plugin(name="math_verify")
+    if name == "exact" and answer_kind(section) is AnswerKind.SHORT:
+        return Plugin(name="value", options=section.equivalence.options)
+    return section.equivalence
 
 
 def _compare(voting: Voting, comparisons: Sequence[_Comparison]) -> dict[_Comparison, bool]:

@@ -94,10 +94,10 @@ def test_math_verify_clusters_mathematical_equals(pool: Pool, answers: list[str]
     assert list(_clustered(pool, answers).sizes) == sizes
 
 
-def test_an_intransitive_merge_is_counted(pool: Pool) -> None:
-    made = _clustered(pool, ["0.5", r"50\%", "50"])
-    assert made.sizes == (3,)
-    assert made.num_intransitive_merges == 1
+def test_unequal_numbers_do_not_merge_through_a_percentage(pool: Pool) -> None:
+    made = _clustered(pool, ["0.5", r"50\%", "50", "50"])
+    assert made.cluster == (0, 1, 1, 1)
+    assert made.num_intransitive_merges == 0
 
 
 def test_hostile_answers_neither_crash_nor_win_by_accident(pool: Pool) -> None:

@@ -16,6 +16,7 @@ from quorum.data.sources.columns import Row
 from quorum.data.sources.voting_columns import encode_columns
 from quorum.orchestration.setup.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.vllm_completions import finished_text
+from quorum.types import Declarations
 from quorum.utils.response_templates import CALL_TOKENS
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
@@ -43,7 +44,7 @@ ANSWER = '[{"arguments":{"zip":"10115"},"name":"post.mail"}]'
 
 
 def read(text: str, tools: object = TOOLS) -> tuple[str | None, str | None]:
-    return make_extractor(PARSER).for_prompt({"tools": tools}).read(text)
+    return make_extractor(PARSER).for_prompt({"tools": tools}, Declarations()).read(text)
 
 
 @pytest.mark.parametrize("arguments", [ARGUMENTS, {}], ids=["typed", "empty"])
@@ -101,7 +102,7 @@ def test_vote_takes_types_from_each_prompts_tools() -> None:
     with Voting(section_of(extractor=PARSER, service={"num_workers": 1})) as voting:
         *typed, guessed = voting.tally(groups)
     assert [(one.answers, one.advice) for one in typed] == [((ANSWER,) * 5, "")] * 3
-    assert guessed.cluster == (0, 0, 1, 1, 1) and "voting.columns=[tools]" in guessed.advice
+    assert guessed.cluster == (0, 0, 1, 1, 1) and "columns.tools" in guessed.advice
 
 
 def test_light_install_reads_the_other_formats_and_names_the_package(monkeypatch) -> None:

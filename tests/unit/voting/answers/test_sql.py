@@ -201,7 +201,7 @@ def test_ground_truth_that_sorts_rejects_another_order(staff: str) -> None:
     queries = [f"{NAMES} ORDER BY 1 DESC", f"{NAMES} ORDER BY name", NAMES]
     with Grader(section) as grader:
         verdicts = grader.grade_prompts([("a", [f"{NAMES} ORDER BY name DESC"], queries), ("b", [NAMES], queries)])
-    assert verdicts == [[True, False, True], [True, True, True]]
+    assert verdicts == [[True, False, False], [True, True, True]]
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def mathematical() -> Iterator[Grader]:
 def test_grader_uses_the_configured_equivalence(mathematical: Grader) -> None:
     assert mathematical.grade("1/2", ["0.5", "\\frac{2}{4}", "2", None, ""]) == [True, True, False, False, False]
     with Grader(VotingSection.model_validate({"equivalence": "exact"})) as exact:
-        assert exact.grade("1/2", ["1/2", " 1/2. ", "0.5", None, ""]) == [True, True, False, False, False]
+        assert exact.grade("1/2", ["1/2", " 1/2. ", "0.5", None, ""]) == [True, True, True, False, False]
         assert exact.grade("", ["", "1", None]) == [False, False, False]
         assert exact.grade("7", []) == []
 

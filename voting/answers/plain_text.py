@@ -1,0 +1,82 @@
+"""Finds the answers that are words or codes instead of mathematics, and the form in which answers compare as text."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from .numeric import numeric_value
+from .spelling import respell
+from .wording import normalize, without_initial_capital
+
+_STYLE = re.compile(r"\\(?:boxed|text|(?:text|math)(?:bf|rm|it))\s*\{([^{}]*)\}")
+_ENCLOSED = re.compile(r"""(\*\*|["`])([^*"`]*[^\W\d][^*"`]*)\1""")
+_CHOICE = re.compile(r"(?i)(?:(?:option|choice) )?\(?([A-Z])[.):]*")
+_LATEX_SPACE = re.compile(r"(?<!\\)\\[,;: ]")
+_OPTIONAL_SPACE = re.compile(r"(?<=[^\w.]) | (?=[^\w.])|(?<=[0-9]) (?=[^\W\d])|(?<=\b[^\W\d]) (?=[^\W\d]\b)")
+"""Matches a space beside a sign, after a coefficient or between single letters, but not in "3 7" or "New York"."""
+_SYMBOL = re.compile(r"[0-9\\=+*^_<>|]")
+_OPERATOR_IN_WORDS = re.compile(r"[-/!(\[]")
+_WORD = re.compile(r"[^\W\d_]{3}")
+_CODE = re.compile(
+    r"0[0-9]+|(?:[0-9]+|[A-Z]{2,})(?:-[0-9]+)+|(?=.*[A-Za-z][0-9])[A-Za-z0-9-]+"
+    r"|[0-9]+([./])[0-9]+(?:\1[0-9]+)+|(?:[0-9]+[ -])?[A-Z][a-z]{2}[ -][0-9][0-9 ,-]*"
+)
+"""Matches a code, such as "007", "555-0199" or "H2O", or a date, such as "3/4/2020" or "5 Jan 2020"."""
+
+
+def unstyled(text: str) -> str:
+    r"""Remove the styling commands, quotes and brackets that leave an answer's meaning unchanged.
+
+    Example:
+        >>> [unstyled(text) for text in (r"\text{Yes}", "**east**", r"\textbf{(B)}", "Option C")]
+        ['Yes', 'east', 'B', 'C']
+    """
+    num_removed = 1
+    while num_removed:
+        text, num_removed = _STYLE.subn(r"\1", text)
+    text = normalize(_LATEX_SPACE.sub(" ", text))
+    if enclosed := _ENCLOSED.fullmatch(text):
+        text = normalize(enclosed[2])
+    choice = _CHOICE.fullmatch(text)
+    return choice[1].upper() if choice and len(text) > 1 else text
+
+
+@lru_cache(maxsize=4096)
+def text_form(answer: str) -> str:
+    r"""Return an answer without its styling, its optional spaces and the initial capitals of its words.
+
+    Example:
+        >>> text_form(r"\text{Red, blue}"), text_form("p - q"), text_form("3 7")
+        ('red,blue', 'p-q', '3 7')
+    """
+    text = without_initial_capital(unstyled(answer))
+    if not any(map(str.isdigit, text)):  # After a number, case tells "MeV" from "meV".
+        text = " ".join(map(without_initial_capital, text.split(" ")))
+    return _OPTIONAL_SPACE.sub("", text)
+
+
+@lru_cache(maxsize=4096)
+def is_code(answer: str) -> bool:
+    """Return whether an answer is a code or a date, whose digits must not be evaluated.
+
+    Example:
+        >>> [is_code(text) for text in ("007", "2024-01-05", "B12", "6-5i", "1/2", "1E5")]
+        [True, True, True, False, False, False]
+    """
+    text = "-".join(map(str.strip, unstyled(answer).split("-")))
+    return _CODE.fullmatch(text) is not None and (text.isdigit() or numeric_value(text) is None)
+
+
+@lru_cache(maxsize=4096)
+def is_only_words(answer: str) -> bool:
+    """Return whether an answer has only words, letters and punctuation.
+
+    Example:
+        >>> [is_only_words(text) for text in ("AB", "well-known", "A, C", "p-q", "ln x", "2 cats")]
+        [True, True, True, False, False, False]
+    """
+    text = respell(unstyled(answer))
+    if _SYMBOL.search(text):
+        return False
+    return _WORD.search(text) is not None or _OPERATOR_IN_WORDS.search(text) is None

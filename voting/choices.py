@@ -1,0 +1,34 @@
+"""Connects the label of a multiple-choice answer, such as "B", with the text of that choice."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from .answers.plain_text import unstyled
+from .extract import BoundExtractor
+from .grading import GroundTruth
+
+
+def as_label(answer: str) -> str:
+    """Return an answer as the labels of choices are written.
+
+    Example:
+        >>> as_label("(b)"), as_label("b")
+        ('B', 'B')
+    """
+    return unstyled(answer).upper()
+
+
+def choice_texts(choices: Mapping[str, str]) -> dict[str, str]:
+    """Return the choices that an answer can name by their text. A text such as "A" is read as a label."""
+    return {label: text for label, text in choices.items() if text and as_label(text) not in choices}
+
+
+def other_names(reference: str, choices: Mapping[str, str], extract: BoundExtractor) -> list[str]:
+    """Return the text of the choice whose label is the ground truth, or the label of the choice whose text it is."""
+    texts = choice_texts(choices)
+    if (label := as_label(reference)) in choices:
+        return [texts[label]] if label in texts else []
+    truth = GroundTruth(reference, extract)
+    labels = [label for label, text in texts.items() if truth.matches(text)]
+    return labels if len(labels) == 1 else []
