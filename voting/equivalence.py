@@ -266,8 +266,8 @@ class MathVerify(Equivalence):
         return {i: amount for i, amount in amounts.items() if amount is not None}
 
     def _are_compared(self, one: str, other: str) -> bool:
-        """Return whether math-verify must decide on two answers."""
-        return one == other or not (_PLAIN_INTEGER.fullmatch(one) and _PLAIN_INTEGER.fullmatch(other))
+        """Return whether math-verify may decide on two answers."""
+        return True
 
     def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         options: MathVerifyOptions = self._options
@@ -281,7 +281,8 @@ class MathVerify(Equivalence):
                 outcomes[i] = outcome_of(result)
                 if result.value is True:
                     readable.add(i)
-        pairs = [(i, j) for i, j in combinations(sorted(readable), 2) if self._are_compared(keys[i], keys[j])]
+        pairs = [(i, j) for i, j in combinations(sorted(readable), 2) if not {i, j} <= integers or keys[i] == keys[j]]
+        pairs = [(i, j) for i, j in pairs if self._are_compared(keys[i], keys[j])]
         if not pairs:
             return Relation(tuple(outcomes), _NONE)
         results = yield Ask(self.equal, tuple((keys[i], keys[j]) for i, j in pairs), settings)
@@ -329,10 +330,9 @@ class Value(MathVerify):
         return not may_be_list
 
     def _are_compared(self, one: str, other: str) -> bool:
-        """Return whether math-verify must decide on two answers. Words can equal a formula, as "ab" equals "a*b"."""
-        if is_only_words(one) or is_only_words(other):
-            return not all(is_only_words(key) or _PLAIN_NUMBER.fullmatch(key) for key in (one, other))
-        return super()._are_compared(one, other)
+        """Return whether math-verify may decide on two answers. Words can equal a formula, as "ab" equals "a*b"."""
+        has_words = is_only_words(one) or is_only_words(other)
+        return not has_words or not all(is_only_words(key) or _PLAIN_NUMBER.fullmatch(key) for key in (one, other))
 
 
 def _pairs_with_equal_forms(forms: Mapping[int, Hashable]) -> frozenset[tuple[int, int]]:

@@ -7,7 +7,7 @@ from string import ascii_uppercase
 
 _LABEL = re.compile(r"(?<![^\s$])(?:\\text[a-z]*\{)?\(?([A-Za-z])[.):](?: ?\}|\s)")
 r"""Matches a label such as "A. ", "(b) " or `\textbf{(C)}`."""
-_AROUND_TEXT = re.compile(r"\A(?:\\ |[\s$])+|(?:\\q?quad|\\ |[\s$,;])++\Z")
+_LATEX_SPACE = re.compile(r"\\(?:q?quad| )")
 
 
 def listed_choices(question: str) -> dict[str, str]:
@@ -29,6 +29,6 @@ def listed_choices(question: str) -> dict[str, str]:
     choices = {}
     for place, label in enumerate(labels):
         end = labels[place + 1].start() if place + 1 < len(labels) else None
-        line = question[label.end() : end].strip().partition("\n")[0]
-        choices[label[1].upper()] = _AROUND_TEXT.sub("", line)
+        line = question[label.end() : end].lstrip().partition("\n")[0]
+        choices[label[1].upper()] = _LATEX_SPACE.sub(" ", line).strip("$,; \t\r")
     return choices

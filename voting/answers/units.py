@@ -74,7 +74,7 @@ _NUMBER_PART = r"[0-9. ]|,[0-9]|\\(?:times|cdot) ?10\^\{?-?[0-9]+\}?|\\(?:[dt]?f
 _UNIT_LETTERS = rf"{_UPRIGHT}|(?:(?<=\\[, ]\\mu )|(?<=[\u00b5\u03bc]))[A-Za-z]+|[mkM](?=[\u03a9\u2126])"
 _UNIT_SYMBOL = r"\\(?:Omega|mu|cdot|[dt]?frac|[,;:! ])|\^\{?-?[0-9]|[\s~/{}\u00b5\u03bc\u03a9\u2126]"
 _SYMBOLIC_UNIT = re.compile(
-    rf"((?:\A|[=;]|, )[-+ ]*+(?:{_NUMBER_PART})++)((?:{_UNIT_LETTERS}|{_UNIT_SYMBOL})++)(?=[,;]|\Z)"
+    rf"((?:\A|[=;]|, )[-+ ]*+(?>{_NUMBER_PART})++)((?>{_UNIT_LETTERS}|{_UNIT_SYMBOL})++)(?=[,;]|\Z)"
 )
 """Matches a number and a unit. Its letters must be upright or follow a micro sign, because others are variables."""
 _UNIT_SIGNS: tuple[tuple[re.Pattern[str], str], ...] = (
@@ -230,7 +230,8 @@ def _parse_unit(phrase: str) -> str:
         if token == "/":
             sign = -1
         elif token[0].isalpha():
-            last = _KNOWN.get(token) or (_SINGLE.get(token.upper(), "") if "/" in words else "")
+            is_capital = "/" in words and token.upper() in words  # Such as the N of "N/m".
+            last = _KNOWN.get(token) or (_SINGLE.get(token.upper(), "") if is_capital else "")
             is_known &= bool(last)
             powers[last] = powers.get(last, 0) + sign
         elif last:

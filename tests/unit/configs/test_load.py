@@ -123,7 +123,7 @@ def test_all_problems_are_reported_at_once(tmp_path):
 
 
 def test_duplicate_keys_are_refused_with_their_lines(tmp_path):
-    found = problems_of(write(tmp_path, "run:\n  dir: a\n  dir: b\nmodel: {path: m}\nrun:\n  dir: c\n"))
+    found = problems_of(write(tmp_path, "run:\n  dir: a\n  seed: 1\nmodel: {path: m}\nrun:\n  dir: c\n"))
     assert len(found) == 1 and 'line 5: found duplicate key "run"; remove one' in found[0]
     assert 'line 3: found duplicate key "dir"' in problems_of(write(tmp_path, "run:\n  dir: a\n  dir: b\n"))[0]
 

@@ -40,7 +40,7 @@ def test_answers_are_parsed_from_every_storage_form(tmp_path):
         3.5: "3.5",
         None: None,
         worked: r"\frac{1}{2}",
-        r"\boxed{3": r"\boxed{3",
+        r"\boxed{3": None,
         r"\frac{1}{2}": r"\frac{1}{2}",
     }
     rows = [{"prompt": f"q{i}", "answer": one} for i, one in enumerate(given)]

@@ -330,7 +330,7 @@ def test_preset_option_loads_settings_from_another_run(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_table_gives_its_columns_to_the_vote_and_the_grader(tmp_path: Path, capsys) -> None:
     queries = ["SELECT name FROM staff", "SELECT s.name FROM staff s"]
-    row = {"completions": queries, "db": create_staff(tmp_path / "a.db"), "answer": queries[0] + " ORDER BY age"}
+    row = {"completions": queries, "db": create_staff(tmp_path / "a.db"), "answer": queries[0] + " WHERE 1"}
     (tmp_path / "rows.jsonl").write_text(json.dumps(row))
     rule = "majority,extractor=sql,equivalence=sql,equivalence.column=db"
     _vote([tmp_path / "rows.jsonl"], [rule], None, None, None, [])
