@@ -265,9 +265,9 @@ class MathVerify(Equivalence):
         amounts = {i: read_amount(keys[i]) for i in comparable if not keys[i].isdigit()}
         return {i: amount for i, amount in amounts.items() if amount is not None}
 
-    def _are_compared(self, one: str, other: str) -> bool:
-        """Return whether math-verify may decide on two answers."""
-        return True
+    def _pairs_to_compare(self, keys: Sequence[str], pairs: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Return those of the index pairs on which math-verify may decide."""
+        return pairs
 
     def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         options: MathVerifyOptions = self._options
@@ -282,7 +282,7 @@ class MathVerify(Equivalence):
                 if result.value is True:
                     readable.add(i)
         pairs = [(i, j) for i, j in combinations(sorted(readable), 2) if not {i, j} <= integers or keys[i] == keys[j]]
-        pairs = [(i, j) for i, j in pairs if self._are_compared(keys[i], keys[j])]
+        pairs = self._pairs_to_compare(keys, pairs)
         if not pairs:
             return Relation(tuple(outcomes), _NONE)
         results = yield Ask(self.equal, tuple((keys[i], keys[j]) for i, j in pairs), settings)
@@ -304,7 +304,7 @@ class Value(MathVerify):
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         found = yield from super().relate(keys)
         limit = self._options.max_answer_characters
-        forms = {i: text_form(key) if len(key) <= limit else key for i, key in enumerate(keys)}
+        forms = {i: key if key.isdigit() or len(key) > limit else text_form(key) for i, key in enumerate(keys)}
         alike = _pairs_with_equal_forms(forms)
         if alike <= found.pairs:
             return found
@@ -329,14 +329,19 @@ class Value(MathVerify):
         may_be_list = "," in key and key[-1].isdigit() and alternative_reading(key) is not None
         return not may_be_list
 
-    def _are_compared(self, one: str, other: str) -> bool:
-        """Return whether math-verify may decide on two answers. Words can equal a formula, as "ab" equals "a*b"."""
-        has_words = is_only_words(one) or is_only_words(other)
-        return not has_words or not all(is_only_words(key) or _PLAIN_NUMBER.fullmatch(key) for key in (one, other))
+    def _pairs_to_compare(self, keys: Sequence[str], pairs: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Compare words only with formulas, because "ab" equals "a*b" but not "ba"."""
+        compared = set[int]().union(*pairs)
+        numbers = {i for i in compared if _PLAIN_NUMBER.fullmatch(keys[i])}
+        words = {i for i in compared - numbers if is_only_words(keys[i])}
+        plain = numbers | words
+        return [pair for pair in pairs if words.isdisjoint(pair) or not plain.issuperset(pair)] if words else pairs
 
 
 def _pairs_with_equal_forms(forms: Mapping[int, Hashable]) -> frozenset[tuple[int, int]]:
     """Return the pairs (i, j), with i < j, of the indices that have equal forms."""
+    if len(set(forms.values())) == len(forms):
+        return _NONE
     indices: dict[Hashable, list[int]] = {}
     for i in sorted(forms):
         indices.setdefault(forms[i], []).append(i)
