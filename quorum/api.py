@@ -17,7 +17,7 @@ from quorum.orchestration.records.copy_process import background_copy
 from quorum.orchestration.records.remote_fetch import check_copy_to
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.start_times import StartTimes
-from quorum.orchestration.setup.finished_run import finished_config
+from quorum.orchestration.setup.resume.finished_run import finished_config
 
 from .analysis.evaluation import read_evaluation
 from .analysis.report.report import write_report

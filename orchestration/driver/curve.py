@@ -26,7 +26,7 @@ from ..records.jsonl import is_evaluation
 from ..records.log_client import WriteAheadLog
 from ..records.stretches import first_graded_attempt
 from ..setup.evaluation_passes import evaluated_prompts
-from ..setup.model_versions import check_base_model
+from ..setup.resume.model_versions import check_base_model
 from .evaluation import Evaluator, record_setup
 from .groups.rollout_manager import RolloutManager
 from .reporting.step_report import with_audit_scores

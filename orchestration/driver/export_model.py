@@ -41,9 +41,9 @@ from ..records.run_dir import SAMPLE_FILE, resolve_run
 from ..records.run_reader import RunReader
 from ..records.selection_record import Selection, read_selection
 from ..setup.inputs import load_run_prompts
-from ..setup.model_versions import check_base_model
+from ..setup.resume.model_versions import check_base_model
+from ..setup.resume.stretch_text import describe_stretch, stretches_in_force
 from ..setup.reward_text import describe_run
-from ..setup.stretch_text import describe_stretch, stretches_in_force
 
 _LOG = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from ..guard.guard import Drift, DriftOptions, Guard, Rows, Verdict, health_of_r
 from ..records.checkpoint import checkpoint_steps, roll_back_checkpoints
 from ..records.guard_record import GuardRecord, Intervention
 from ..records.jsonl import is_evaluation
-from ..setup.stretch_text import stretches_in_force
+from ..setup.resume.stretch_text import stretches_in_force
 
 _LOG = logging.getLogger(__name__)
 

@@ -41,10 +41,10 @@ from ..records.layout_record import write_layout
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
-from ..setup.changed_data import held_out_hash
 from ..setup.checked_run import CheckedRun, check_run
-from ..setup.model_versions import check_base_model
 from ..setup.plan_text import dtype_notes, mode_notes, summary_lines
+from ..setup.resume.changed_data import held_out_hash
+from ..setup.resume.model_versions import check_base_model
 from .attempts import Attempts
 from .callbacks import Callbacks
 from .export_model import exported_step, select_model, write_model

@@ -16,14 +16,14 @@ from ..records.input_record import BASE_MODEL, InputRecord
 from ..records.layout_record import LayoutRecord
 from ..records.remote_fetch import check_copy_to
 from ..records.stretches import Stretch
-from .changed_data import held_out_notes, label_hashes, label_notes
 from .machine import Machine
-from .model_versions import commit_choices, model_versions
 from .preflight import Preflight, Purpose, preflight
 from .resolve import resolve
-from .resume import resume_notes
-from .run_split import with_split_ids
-from .steering import new_stretch
+from .resume.changed_data import held_out_notes, label_hashes, label_notes
+from .resume.config import resume_notes
+from .resume.model_versions import commit_choices, model_versions
+from .resume.run_split import with_split_ids
+from .resume.steering import new_stretch
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,9 +46,9 @@ from .choosers.training import (
 from .choosers.updates import choose_intervals, choose_updates
 from .evaluation_data import with_evaluated_splits, with_replaced_files, without_evaluated_questions
 from .machine import Machine, detect_machine
-from .prompt_limit import prompt_limit_choices
-from .resume import job_choices, resumed_config
-from .resumed_layout import ResumedLayout, new_layout_record
+from .resume.config import job_choices, resumed_config
+from .resume.layout import ResumedLayout, new_layout_record
+from .resume.prompt_limit import prompt_limit_choices
 
 Chooser = Callable[[Draft], None]
 CHOOSERS: tuple[Chooser, ...] = (

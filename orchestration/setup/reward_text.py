@@ -14,7 +14,7 @@ from quorum.voting.sources import GroundTruthOptions, NoiseOptions, TableOptions
 from ..records.guard_record import GuardRecord
 from ..records.run_config import stored_config
 from ..records.stretches import values_before, with_values
-from .stretch_text import stretches_in_force
+from .resume.stretch_text import stretches_in_force
 
 _OWN_VOTE = "majority vote over its own answers"
 _CONTROLS = {"random": "random rewards", "format_only": "rewards for the answer format alone"}

@@ -209,7 +209,7 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     from quorum.orchestration.monitoring.display import Display
     from quorum.orchestration.records.run_dir import RunDir
     from quorum.orchestration.setup.checked_run import check_run
-    from quorum.orchestration.setup.resume import with_defaults_of_run
+    from quorum.orchestration.setup.resume.config import with_defaults_of_run
 
     from ..utils.signals import StopSignals
 

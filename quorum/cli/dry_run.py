@@ -11,12 +11,12 @@ from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.monitoring.audit.stale_scores import stale_files
 from quorum.orchestration.records.export_evidence import MIN_HELD_OUT, holds_out_prompts
-from quorum.orchestration.setup.changed_data import held_out_hash
 from quorum.orchestration.setup.checked_run import CheckedRun, check_run
 from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.updates import cache_advice, updates_advice
 from quorum.orchestration.setup.evaluation_passes import evaluated_prompts
 from quorum.orchestration.setup.plan_text import note_lines, plan_lines, summary_lines
+from quorum.orchestration.setup.resume.changed_data import held_out_hash
 
 from ..errors import DataError
 from ..types import Role

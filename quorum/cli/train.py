@@ -104,7 +104,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
     from quorum.orchestration.records.store import is_url
-    from quorum.orchestration.setup.resume import resumed_config
+    from quorum.orchestration.setup.resume.config import resumed_config
 
     from ..api import finished_result
 

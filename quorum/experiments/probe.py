@@ -23,7 +23,7 @@ from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
 from quorum.orchestration.setup.resolve import resolve
-from quorum.orchestration.setup.resume import with_defaults_of_run
+from quorum.orchestration.setup.resume.config import with_defaults_of_run
 
 from ..analysis.evaluation import (
     NO_SIGNAL,

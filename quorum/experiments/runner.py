@@ -41,7 +41,7 @@ from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 from quorum.orchestration.setup.choosers.holdout import with_holdout
 from quorum.orchestration.setup.labels import check_label_table
-from quorum.orchestration.setup.resume import with_defaults_of_run, with_parts_of_run
+from quorum.orchestration.setup.resume.config import with_defaults_of_run, with_parts_of_run
 
 from ..api import train
 from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard

@@ -48,7 +48,7 @@ from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.orchestration.records.stretches import Stretch, values_before, with_values
 from quorum.orchestration.setup.checks.balance_checks import check_balance
 from quorum.orchestration.setup.inputs import load_base_agreements
-from quorum.orchestration.setup.stretch_text import stretches_in_force
+from quorum.orchestration.setup.resume.stretch_text import stretches_in_force
 from quorum.voting.api import READING, VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
 from quorum.voting.rewards.rewards import summarize_scores

@@ -5,7 +5,7 @@ from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.hardware import choose_gpu_layout
 from quorum.orchestration.setup.machine import Machine, detect_machine
 from quorum.orchestration.setup.resolve import ResolvedRun, resolve
-from quorum.orchestration.setup.resume import resumed_config
+from quorum.orchestration.setup.resume.config import resumed_config
 
 
 def config_of_run(source, overrides, resume):

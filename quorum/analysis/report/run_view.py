@@ -22,7 +22,7 @@ from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.stretches import Stretch, values_before, with_values
-from quorum.orchestration.setup.stretch_text import describe_stretch, stretches_in_force
+from quorum.orchestration.setup.resume.stretch_text import describe_stretch, stretches_in_force
 
 from ...types import Role
 from ...utils.terminal import counted

@@ -210,7 +210,7 @@ def test_resuming_with_other_prompts_is_refused(
 
 
 def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: Path, prompts: Path) -> None:
-    from quorum.orchestration.setup.resume import resume_notes
+    from quorum.orchestration.setup.resume.config import resume_notes
     from tests.support.resolving import config_of_run, preflight
 
     begun = begun_run(tmp_path, prompts)

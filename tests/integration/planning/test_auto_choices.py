@@ -23,7 +23,7 @@ from quorum.orchestration.setup import preflight
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
-from quorum.orchestration.setup.resume import with_defaults_of_run
+from quorum.orchestration.setup.resume.config import with_defaults_of_run
 from quorum.voting import vote
 from quorum.voting.balance import MIN_GROUPS
 from tests.support.integration.run_helpers import ROOT

@@ -17,8 +17,8 @@ from quorum.orchestration.driver.callbacks import Callbacks
 from quorum.orchestration.driver.training import run_training
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.orchestration.records.run_config import stored_config
-from quorum.orchestration.setup import changed_data
 from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.resume import changed_data
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
 

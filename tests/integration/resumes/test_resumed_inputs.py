@@ -24,7 +24,7 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.evaluation_passes import evaluation_sources
 from quorum.orchestration.setup.preflight import Preflight
-from quorum.orchestration.setup.resume import resume_notes
+from quorum.orchestration.setup.resume.config import resume_notes
 from quorum.utils.ray_job import JOB_CONFIG
 from tests.support.kinds import others
 from tests.support.resolving import config_of_run

@@ -25,7 +25,7 @@ from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.plan_text import dtype_notes
 from quorum.orchestration.setup.preflight import preflight
 from quorum.orchestration.setup.resolve import resolve
-from quorum.orchestration.setup.resume import with_defaults_of_run
+from quorum.orchestration.setup.resume.config import with_defaults_of_run
 from tests.support.builders import run_config
 from tests.support.resolving import with_gpu_layout
 

@@ -30,7 +30,7 @@ from quorum.orchestration.records.remote_fetch import check_copy_to, fetch_run
 from quorum.orchestration.records.remote_owner import NotTheOwner
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.records.store import Store
-from quorum.orchestration.setup.resume import resumed_config
+from quorum.orchestration.setup.resume.config import resumed_config
 from quorum.types import Role
 from tests.support.checkpoints import HEALTH, Learner, state
 from tests.support.kinds import others

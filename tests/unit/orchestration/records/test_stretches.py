@@ -23,10 +23,10 @@ from quorum.orchestration.records.jsonl import append_rows
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from quorum.orchestration.records.stretches import Stretch, config_of_attempt, read_stretches, record_stretch
-from quorum.orchestration.setup.resume import resumed_config
+from quorum.orchestration.setup.resume.config import resumed_config
+from quorum.orchestration.setup.resume.steering import new_stretch
+from quorum.orchestration.setup.resume.stretch_text import describe_stretch, stretches_in_force
 from quorum.orchestration.setup.reward_text import describe_run
-from quorum.orchestration.setup.steering import new_stretch
-from quorum.orchestration.setup.stretch_text import describe_stretch, stretches_in_force
 from quorum.types import Role, TermValues
 from tests.support import builders
 from tests.support.checkpoints import checkpoints, save, state

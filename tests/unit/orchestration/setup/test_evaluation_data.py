@@ -19,8 +19,8 @@ from quorum.orchestration.setup.evaluation_data import check_splits
 from quorum.orchestration.setup.inputs import load_evaluation_prompts, load_training_prompts
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
-from quorum.orchestration.setup.resume import resumed_config
-from quorum.orchestration.setup.run_split import with_split_ids
+from quorum.orchestration.setup.resume.config import resumed_config
+from quorum.orchestration.setup.resume.run_split import with_split_ids
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
 

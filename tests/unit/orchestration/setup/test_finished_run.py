@@ -8,8 +8,8 @@ import quorum
 from quorum.data.model_files import load_tokenizer
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.finished_run import finished_config
 from quorum.orchestration.setup.inputs import load_training_prompts
+from quorum.orchestration.setup.resume.finished_run import finished_config
 from quorum.types import Role
 from tests.support.resolving import config_of_run
 from tests.support.run_builder import close_step, make_run

@@ -20,7 +20,7 @@ from quorum.offline.label_model import write_labels
 from quorum.orchestration.setup.inputs import load_base_agreements, load_training_prompts
 from quorum.orchestration.setup.label_table import match_rows
 from quorum.orchestration.setup.labels import make_label_provider
-from quorum.orchestration.setup.same_data import stored_prompts
+from quorum.orchestration.setup.resume.same_data import stored_prompts
 from quorum.types import Role
 from tests.support.stored_run import extract
 

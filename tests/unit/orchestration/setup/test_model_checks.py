@@ -15,7 +15,7 @@ from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checks.model_checks import check_sampler_parity, check_weights
 from quorum.orchestration.setup.preflight import Preflight
-from quorum.orchestration.setup.resume import resume_notes
+from quorum.orchestration.setup.resume.config import resume_notes
 from tests.support.builders import run_config
 
 pytest.importorskip("transformers")

@@ -21,7 +21,7 @@ from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checks.notes import answer_notes, setting_notes
 from quorum.orchestration.setup.plan_text import plan_lines
 from quorum.orchestration.setup.preflight import Preflight, prompt_notes
-from quorum.orchestration.setup.resume import resume_notes
+from quorum.orchestration.setup.resume.config import resume_notes
 from quorum.types import Prompt
 from tests.support.builders import run_config
 from tests.support.checkpoints import checkpoints, save

@@ -15,7 +15,7 @@ from quorum.offline.revote import parse_rules
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.preflight import Preflight
-from quorum.orchestration.setup.resume import resume_notes
+from quorum.orchestration.setup.resume.config import resume_notes
 from tests.support.resolving import config_of_run
 
 CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]

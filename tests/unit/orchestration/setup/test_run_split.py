@@ -22,8 +22,8 @@ from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.inputs import load_run_prompts
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
-from quorum.orchestration.setup.run_split import with_split_ids
-from quorum.orchestration.setup.same_data import check_same_prompts, stored_prompts
+from quorum.orchestration.setup.resume.run_split import with_split_ids
+from quorum.orchestration.setup.resume.same_data import check_same_prompts, stored_prompts
 from quorum.types import Role
 from tests.support.stored_run import extract
 

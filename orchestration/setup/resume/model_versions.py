@@ -11,7 +11,7 @@ from quorum.data.model_version import ModelVersion, read_version, snapshot_of
 from quorum.errors import DataError
 from quorum.learner.batching import needs_reference
 
-from ..records.input_record import BASE_MODEL, read_inputs
+from ...records.input_record import BASE_MODEL, read_inputs
 
 REVISION = "model.revision"
 

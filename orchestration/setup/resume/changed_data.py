@@ -9,11 +9,11 @@ from pathlib import Path
 
 from quorum.configs.schema import RunConfig
 
-from ..records.checkpoint import checkpoint_steps
-from ..records.evaluation_identity import current_prompts_hash, hash_of_prompts
-from ..records.input_record import read_inputs
-from .evaluation_passes import evaluated_prompts
-from .preflight import Preflight
+from ...records.checkpoint import checkpoint_steps
+from ...records.evaluation_identity import current_prompts_hash, hash_of_prompts
+from ...records.input_record import read_inputs
+from ..evaluation_passes import evaluated_prompts
+from ..preflight import Preflight
 
 
 def held_out_hash(config: RunConfig, checked: Preflight) -> str:

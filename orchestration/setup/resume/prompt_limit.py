@@ -13,8 +13,8 @@ from quorum.data.model_files import load_tokenizer
 from quorum.errors import DataError
 from quorum.types import Role
 
-from ..records.run_config import stored_config
-from .inputs import load_evaluation_prompts, load_run_prompts
+from ...records.run_config import stored_config
+from ..inputs import load_evaluation_prompts, load_run_prompts
 from .same_data import changes_extractor, has_stored_hash, stored_prompts
 
 

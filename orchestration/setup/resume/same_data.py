@@ -13,13 +13,13 @@ from quorum.data.sources.stored_questions import has_words_of, read_questions
 from quorum.errors import DataError
 from quorum.types import Role
 
-from ..records.group_table import read_file
-from ..records.run_config import stored_config
-from ..records.run_dir import read_info
-from ..records.run_reader import RunReader
-from ..records.split_record import held_out_parts
-from .inputs import load_run_prompts
-from .labels import needs_pairs
+from ...records.group_table import read_file
+from ...records.run_config import stored_config
+from ...records.run_dir import read_info
+from ...records.run_reader import RunReader
+from ...records.split_record import held_out_parts
+from ..inputs import load_run_prompts
+from ..labels import needs_pairs
 
 
 def check_same_prompts(path: Path, new: RunConfig, prompts_hash: str) -> None:

@@ -24,17 +24,17 @@ from quorum.utils.ray_job import is_ray_job
 from quorum.utils.terminal import counted, shell_quote
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
-from ..config_loader import registries
-from ..records.checkpoint import latest_checkpoint
-from ..records.code_record import code_changes
-from ..records.remote_fetch import fetch_run
-from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
-from ..records.run_dir import original_of, read_info, resolve_run
-from ..records.store import is_url
-from ..records.stretches import Stretch
-from .checks.model_checks import check_same_rope
-from .choosers.hardware import HARDWARE_SETTINGS
-from .evaluation_data import with_replaced_files, with_splits_of_run
+from ...config_loader import registries
+from ...records.checkpoint import latest_checkpoint
+from ...records.code_record import code_changes
+from ...records.remote_fetch import fetch_run
+from ...records.run_config import setting_changes, stored_config, with_moved_evaluation_data
+from ...records.run_dir import original_of, read_info, resolve_run
+from ...records.store import is_url
+from ...records.stretches import Stretch
+from ..checks.model_checks import check_same_rope
+from ..choosers.hardware import HARDWARE_SETTINGS
+from ..evaluation_data import with_replaced_files, with_splits_of_run
 from .run_split import with_resumed_split
 from .same_data import check_same_prompts
 from .steering import last_settings, refuse_fixed_changes, with_own_evaluation_limit

@@ -11,9 +11,9 @@ from quorum.data.sources.identity import resolved, source_identities
 from quorum.data.sources.rows import split_of
 from quorum.types import Role, prompt_id_of
 
-from ..records.group_table import closed_files
-from ..records.split_record import held_out_parts, read_split_record, with_held_out
-from ..records.stored_split import may_split_differently, with_evaluated_split
+from ...records.group_table import closed_files
+from ...records.split_record import held_out_parts, read_split_record, with_held_out
+from ...records.stored_split import may_split_differently, with_evaluated_split
 from .same_data import has_stored_hash
 
 

@@ -10,11 +10,11 @@ from quorum.data.model_files import load_tokenizer
 from quorum.errors import ConfigError
 from quorum.utils.hub import temporary_offline_mode
 
-from ..records.run_config import stored_config
-from ..records.run_dir import read_info
-from ..records.run_reader import RunReader
-from .inputs import load_training_prompts
-from .resume import resumed_config
+from ...records.run_config import stored_config
+from ...records.run_dir import read_info
+from ...records.run_reader import RunReader
+from ..inputs import load_training_prompts
+from .config import resumed_config
 from .same_data import check_same_prompts
 from .steering import last_settings, steered_settings
 

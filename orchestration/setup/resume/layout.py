@@ -14,16 +14,16 @@ from quorum.configs.sections import changed, given_settings, without_settings
 from quorum.errors import QuorumError
 from quorum.utils.terminal import counted
 
-from ..cluster.gpus import Gpu
-from ..planning.layout import COUNT_SETTINGS, LAYOUT_SETTINGS, num_gpus
-from ..planning.memory import GIB
-from ..records.choice_files import logged_choices, read_learned_budgets
-from ..records.layout_record import LayoutRecord, read_layout
-from ..records.run_config import setting_changes, stored_config
-from ..records.run_dir import read_info
-from .choosers.draft import Draft
-from .choosers.host import BUCKET, VOTING_WORKERS
-from .machine import Machine
+from ...cluster.gpus import Gpu
+from ...planning.layout import COUNT_SETTINGS, LAYOUT_SETTINGS, num_gpus
+from ...planning.memory import GIB
+from ...records.choice_files import logged_choices, read_learned_budgets
+from ...records.layout_record import LayoutRecord, read_layout
+from ...records.run_config import setting_changes, stored_config
+from ...records.run_dir import read_info
+from ..choosers.draft import Draft
+from ..choosers.host import BUCKET, VOTING_WORKERS
+from ..machine import Machine
 
 MICRO_BATCH = "learner.max_tokens_per_micro_batch"
 _PLACEMENT = frozenset({*LAYOUT_SETTINGS, *COUNT_SETTINGS})

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from ..records.guard_record import GuardRecord
-from ..records.stretches import Stretch, read_stretches
+from ...records.guard_record import GuardRecord
+from ...records.stretches import Stretch, read_stretches
 
 
 def stretches_in_force(run_path: Path) -> list[Stretch]:

@@ -16,15 +16,15 @@ from quorum.configs.sections import changed
 from quorum.errors import ConfigError
 from quorum.utils.terminal import shell_quote
 
-from ..planning.memory import keeps_average
-from ..records.checkpoint import checkpoint_steps
-from ..records.code_record import edited_readers
-from ..records.guard_record import GuardRecord
-from ..records.run_config import setting_changes, stored_config
-from ..records.run_dir import read_info
-from ..records.split_record import held_out_parts
-from ..records.stretches import Stretch, config_of_attempt, steerable_values, with_values
-from .labels import needs_pairs
+from ...planning.memory import keeps_average
+from ...records.checkpoint import checkpoint_steps
+from ...records.code_record import edited_readers
+from ...records.guard_record import GuardRecord
+from ...records.run_config import setting_changes, stored_config
+from ...records.run_dir import read_info
+from ...records.split_record import held_out_parts
+from ...records.stretches import Stretch, config_of_attempt, steerable_values, with_values
+from ..labels import needs_pairs
 from .model_versions import renamed_models
 from .stretch_text import stretches_in_force
 
