@@ -80,7 +80,8 @@ _THEIRS = {
     "rollout.tensor_parallel_size": "parallel.tp tensor_model_parallel_size vllm_tensor_parallel_size",
     "run": "trainer",
     "run.dir": "ckpt_path default_local_dir output_dir save_path",
-    "run.num_steps": "max_steps num_episodes num_train_epochs total_epochs total_training_steps",
+    "run.num_epochs": "num_episodes num_train_epochs total_epochs",
+    "run.num_steps": "max_steps total_training_steps",
     "voting.batch.no_signal": "dynamic_filtering filter_groups online_difficulty_filtering",
     "voting.rule": "custom_reward_function remote_rm_url reward_funcs",
 }
@@ -128,13 +129,6 @@ def translate_foreign_name(name: str) -> str | None:
     """Return the Quorum setting that corresponds to another trainer's dotted setting `name`, or None."""
     parts = name.split(".")
     return next((HERE[end] for first in range(len(parts)) if (end := ".".join(parts[first:])) in HERE), None)
-
-
-def conversion_hint(name: str) -> str:
-    """Return text that converts another trainer's setting `name` from epochs to steps, or "" for any other setting."""
-    if name.rpartition(".")[2] not in ("num_episodes", "num_train_epochs", "total_epochs"):
-        return ""
-    return " (It counts steps, not epochs: steps = epochs x training prompts / rollout.prompts_per_step.)"
 
 
 def leaves(name: str, value: object) -> Iterator[str]:

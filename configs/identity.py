@@ -55,6 +55,8 @@ _OPERATIONAL = (
     *_BIT_AFFECTING,
     "run.dir",
     "run.num_steps",
+    "run.num_epochs",
+    "run.max_hours",
     "run.max_empty_steps",
     "run.copy_to",
     "run.baseline_dir",
@@ -121,6 +123,8 @@ STEERABLE = (
     "learner.critic.learning_rate",
     "learner.max_update_kl",
     "learner.updates_per_step",
+    "learner.importance",
+    "learner.old_logprobs",
     "learner.aggregation_length",
     "learner.overlong",
     "learner.kl.coefficient",
@@ -135,7 +139,7 @@ STEERABLE = (
 _INDEX = re.compile(r"\.\d+\b")
 
 # These settings may change on resume, but they affect the reported metrics, so `result_hash` covers them.
-_MEASURED = ("run.num_steps", "evaluation", "guard")
+_MEASURED = ("run.num_steps", "run.num_epochs", "run.max_hours", "evaluation", "guard")
 
 _PATHS = (
     "model.path",
@@ -165,6 +169,16 @@ def config_identity(config: RunConfig) -> dict[str, Any]:
     if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
         del kept["learner.kl.estimator"]
     return {name: _last_part(value) if value and is_path_setting(name) else value for name, value in kept.items()}
+
+
+def is_operational(name: str) -> bool:
+    """Return whether the setting with this dotted name only decides how a run is executed."""
+    return is_under(name, _OPERATIONAL)
+
+
+def is_changeable(name: str) -> bool:
+    """Return whether a resume may change the setting with this dotted name."""
+    return is_operational(name) or is_under(name, STEERABLE)
 
 
 def config_identity_hash(config: RunConfig) -> str:

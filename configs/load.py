@@ -34,7 +34,7 @@ from . import trust
 from .aliases import canonical_name, canonicalize_names
 from .places import Places
 from .saved_values import named_settings, with_saved_fields
-from .schema import Plugin, RunConfig, is_commit
+from .schema import ALLOWS_CONFLICTS, Plugin, RunConfig, is_commit
 from .secrets import HIDDEN, find_secrets, hide_secrets, refuse_secrets
 from .sections import flattened, merged
 from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
@@ -151,7 +151,7 @@ _SAMPLING_FIELDS = ("size", "seed", "share", "part")
 # These fields of a data source control how a row becomes a prompt, and how its answers are read.
 _PROMPT_FIELDS = ("columns", "prompt_template", "extractor", "system_prompt", "prompt_suffix", "continue_final_message")
 _COMMENT = re.compile(r"\s#")
-_MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
+MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
 
 
@@ -161,6 +161,7 @@ def load_config(
     registries: Mapping[str, Registry] | None = None,
     *,
     stored: tuple[Path, Sequence[str]] | None = None,
+    allows_conflicts: bool = False,
 ) -> RunConfig:
     """Load and validate a run's configuration.
 
@@ -173,9 +174,9 @@ def load_config(
             the next free index appends.
         registries: Plug-in registries keyed by the dotted name of their setting, such as "voting.rule". The modules in
             `run.plugins` are imported before lookup. If None, plug-ins are not validated.
-        stored: For a resume, (run directory, overrides that the run saved from its earlier commands). The run's
-            settings then replace the defaults and the built-in presets. The user's files, the saved overrides and
-            `overrides` apply in this order. If the run adds code, a download or an upload, the user must approve it.
+        stored: For a resume, (run directory, the user's edits of `source` as overrides). The edits and `overrides`
+            then apply to the run's settings. If the run adds code, a download or an upload, the user must approve it.
+        allows_conflicts: Whether settings may conflict, because the caller will choose some of them again.
 
     Returns:
         The immutable configuration.
@@ -195,12 +196,12 @@ def load_config(
     if trust.run_of_config(source) and not problems:
         _drop_commit_of_other_model(tree, overrides)
     if stored and source is not None and not problems:
-        tree, problems = _resumed_tree(source, stored, overrides)
+        tree, problems = _resumed_tree(*stored, overrides)
     else:
         problems += _apply_overrides(tree, overrides)
     if problems and not tree:
         raise ConfigError(problems)
-    config, found = _validate(tree)
+    config, found = _validate(tree, allows_conflicts=allows_conflicts)
     problems.extend(found)
     if config is not None:
         if home:
@@ -211,7 +212,7 @@ def load_config(
         if overrides and is_saved_and_run and (saved := _with_placeholders(base, ())):
             trust.agree_to_new_options(saved, config)
         _ask_for_approval(config, source, overrides, is_used=registries is not None)
-        problems.extend(_check_plugins(config, registries) if registries is not None else [])
+        problems.extend(_check_plugins(config, registries, allows_conflicts) if registries is not None else [])
     if problems or config is None:
         raise ConfigError(list(dict.fromkeys(problems)))
     return config
@@ -226,21 +227,16 @@ def _ask_for_approval(
         trust.agree_to_named(trust.needs(config), overrides)
 
 
-def _resumed_tree(
-    source: str | Path | RunConfig, stored: tuple[Path, Sequence[str]], overrides: Sequence[str]
-) -> tuple[dict[str, Any], list[str]]:
-    """Apply the user's own settings to those of a stored run. Return (nested settings, error messages)."""
-    home, earlier_overrides = stored
+def _resumed_tree(home: Path, edits: Sequence[str], overrides: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
+    """Apply the user's changes to the settings of a stored run. Return (nested settings, error messages)."""
     saved, problems = _read_source(home / "config.yaml")
     _drop_commit_of_other_model(saved, overrides)
-    tree = _merge_trees(deepcopy(saved), _own_tree(source))
-    for override in earlier_overrides:
-        apply_override(tree, override)  # This fails for an item of a list that a later override has shortened.
-    problems += _apply_overrides(tree, overrides)
+    tree = deepcopy(saved)
+    problems += _apply_overrides(tree, [*edits, *overrides])
     return with_saved_fields(tree, saved), problems
 
 
-def _own_tree(source: str | Path | RunConfig) -> dict[str, Any]:
+def own_tree(source: str | Path | RunConfig) -> dict[str, Any]:
     """Return the settings of `source` that do not come from a built-in preset. A loaded configuration has none."""
     if isinstance(source, RunConfig):
         return _read_source(source)[0]
@@ -258,7 +254,7 @@ def preset_values(source: str | Path | RunConfig, overrides: Sequence[str]) -> d
     if config is None:
         return {}
     in_source = tuple(f"{name}." for name in named_settings(tree))
-    replaced = [*named_settings(_own_tree(source)), *map(canonical_name, override_values(overrides))]
+    replaced = [*named_settings(own_tree(source)), *map(canonical_name, override_values(overrides))]
     in_own = tuple(f"{name}." for name in replaced)
     values = flattened(config.model_dump(mode="json", exclude_unset=True))
     given = {name: value for name, value in values if f"{name}.".startswith(in_source)}
@@ -329,7 +325,7 @@ def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunCon
 
     Required settings that are missing, such as `model.path`, get dummy values.
     """
-    tree = deepcopy(merged(_MINIMAL_CONFIG, tree))
+    tree = deepcopy(merged(MINIMAL_CONFIG, tree))
     _apply_overrides(tree, overrides)
     return _validate(tree)[0]
 
@@ -417,13 +413,13 @@ def _describe_import_error(module: str, error: Exception) -> str:
     return f"{type(error).__name__}: {error} ({last.filename}, line {last.lineno})"
 
 
-def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> list[str]:
+def _check_plugins(config: RunConfig, registries: Mapping[str, Registry], allows_conflicts: bool) -> list[str]:
     problems: list[str] = []
     try:
         import_plugins(config.run.plugins)
     except ConfigError as error:
         problems += error.problems
-    if config.run.plugins:  # Some conflicts depend on what the modules have just registered.
+    if config.run.plugins and not allows_conflicts:  # Some conflicts depend on what the modules have just registered.
         problems += config.unfixable_problems()
     for location, plugin in plugin_fields(config):
         field = re.sub(r"\.\d+$", "", location)
@@ -595,7 +591,7 @@ def _merge_trees(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
     A list in `tree` replaces the whole list in `base`. If `tree` selects a different plug-in for a setting, the options
     of the plug-in in `base` are discarded.
     """
-    merged = dict(base)
+    merged = {key: value for key, value in base.items() if key != "num_epochs" or "num_steps" not in tree}
     for key, value in tree.items():
         old = merged.get(key)
         old_name = old.get("name") if isinstance(old, dict) else old
@@ -648,7 +644,7 @@ def check_overrides(overrides: Sequence[str]) -> None:
         keys = tuple(canonical_name(override.partition("=")[0].strip()).split("."))
         if any(key.isdigit() for key in keys):
             continue
-        tree = deepcopy(_MINIMAL_CONFIG)
+        tree = deepcopy(MINIMAL_CONFIG)
         if found := apply_override(tree, override):
             problems += found
             continue
@@ -719,6 +715,8 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
         return [f"override {override!r}: expected section.field=value"]
     try:
         _put(tree, keys, 0, _override_value(keys[-1], text))
+        if keys == ["run", "num_steps"]:
+            tree["run"].pop("num_epochs", None)
     except YamlError as error:
         return [f"override {override!r}: {problem}; quote the value" for problem in error.problems]
     except LookupError as error:
@@ -758,9 +756,9 @@ def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
 # ---- Checks
 
 
-def _validate(tree: dict[str, Any]) -> tuple[RunConfig | None, list[str]]:
+def _validate(tree: dict[str, Any], *, allows_conflicts: bool = False) -> tuple[RunConfig | None, list[str]]:
     try:
-        return RunConfig.model_validate(tree), []
+        return RunConfig.model_validate(tree, context={ALLOWS_CONFLICTS: allows_conflicts}), []
     except ValidationError as error:
         problems = describe(error)
         if any(detail["loc"] for detail in error.errors()):
@@ -785,7 +783,7 @@ def _contradictions(tree: dict[str, Any], error: ValidationError) -> list[str]:
         if detail["type"] not in ("extra_forbidden", "missing"):
             wrong.add(".".join([section, *rest[:1]]))
     try:
-        RunConfig.model_validate(merged(_MINIMAL_CONFIG, sections))
+        RunConfig.model_validate(merged(MINIMAL_CONFIG, sections))
     except ValidationError as second:
         found = [line for detail in second.errors() if not detail["loc"] for line in describe(second)]
         return [line for line in found if not any(name in line for name in wrong)]

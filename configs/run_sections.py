@@ -6,9 +6,11 @@ from typing import Literal, get_args
 
 from pydantic import ValidationError, ValidatorFunctionWrapHandler, field_validator
 
-from .sections import NonNegativeInt, PositiveInt, Section, UserPath
+from .sections import NonNegativeInt, PositiveFloat, PositiveInt, Section, UserPath
 
 SafePart = Literal["learner", "engine", "memory"]
+OPEN_END = 1_000_000
+"""The value of `run.num_steps` in a run that only `run.max_hours` ends."""
 
 
 class RunSection(Section):
@@ -26,6 +28,14 @@ class RunSection(Section):
     num_steps: PositiveInt = 100
     """Number of training steps. Each step trains the policy on the completions of one batch of prompts. If this and
     the batch are unset, the 100 updates are made in 25 steps of 4.
+    """
+    num_epochs: PositiveFloat | None = None
+    """Number of passes over the training prompts, rounded up to whole steps. It replaces `num_steps`, unless a later
+    file or override sets that. Prompts that replace filtered ones come on top.
+    """
+    max_hours: PositiveFloat | None = None
+    """Time limit in hours for all starts and resumes together. Before the limit, the run evaluates, selects and exports
+    like a finished one. If `num_steps` and `num_epochs` are unset, the run trains until then.
     """
     plugins: tuple[str, ...] = ()
     """Python modules that register custom plug-ins. Quorum imports them in the driver, the samplers, the voting
@@ -50,6 +60,16 @@ class RunSection(Section):
     of GPU memory. With `auto`, a device failure during the start or the first 5 steps turns on the part that may avoid
     it. A list, such as `[engine]`, starts with those parts and otherwise acts like `auto`. `always` uses all parts.
     """
+
+    @property
+    def is_open_ended(self) -> bool:
+        """Whether only the time limit ends the run."""
+        return self.max_hours is not None and self.num_steps == OPEN_END
+
+    @property
+    def step_limit(self) -> str:
+        """The number of steps as a progress line shows it, after the slash."""
+        return "?" if self.is_open_ended else str(self.num_steps)
 
     @field_validator("safe_mode", mode="wrap")
     @classmethod

@@ -21,7 +21,7 @@ def with_saved_fields(given: Any, saved: Any, keys: tuple[str, ...] = ()) -> Any
         return given
     if isinstance(given, list) and isinstance(saved, list):
         completed = [
-            with_saved_fields(item, old, (*keys, str(index))) if _input_of(item) == _input_of(old) else item
+            with_saved_fields(item, old, (*keys, str(index))) if input_of(item) == input_of(old) else item
             for index, (item, old) in enumerate(zip(given, saved, strict=False))
         ]
         return completed + given[len(saved) :]
@@ -44,7 +44,7 @@ def _with_saved_options(given: Any, saved: Mapping[str, Any]) -> Any:
     return plugin | {"options": saved.get("options", {}) | options} if isinstance(options, dict) else given
 
 
-def _input_of(item: Any) -> str:
+def input_of(item: Any) -> str:
     """Return the file or function that a list item names, without its folder. It is empty for other items."""
     if isinstance(item, dict):
         return PurePosixPath(str(item.get("path", item.get("function", "")))).name

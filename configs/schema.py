@@ -47,6 +47,9 @@ from .sections import (
 )
 from .voting_sections import VotingSection
 
+ALLOWS_CONFLICTS = "allows_conflicts"
+"""The key in pydantic's validation context that skips the check for conflicts between settings."""
+
 
 def is_commit(revision: object) -> bool:
     """Return whether a revision on the Hub is a full commit hash, as opposed to a branch or a tag."""
@@ -370,6 +373,10 @@ class ReportSection(Section):
     """Whether to score pseudo-labels and evaluations against the ground truth, if the data has it. The scoring runs in
     a separate process. If false, evaluations still run but report no accuracy.
     """
+    tracked_prompts: NonNegativeInt = 0
+    """Number of prompts of each evaluation that TensorBoard, W&B and MLflow receive, with up to 4 completions each and
+    their votes. The default sends no text, because prompts may be private.
+    """
     live: Literal["auto", "never"] = "auto"
     """`auto` shows a live progress display in a terminal and plain log lines elsewhere. `never` always prints plain
     lines.
@@ -475,7 +482,9 @@ class RunConfig(Section):
         return Path(self.run.dir)
 
     @model_validator(mode="after")
-    def _check_arithmetic(self) -> RunConfig:
+    def _check_arithmetic(self, info: ValidationInfo) -> RunConfig:
+        if info.context and info.context.get(ALLOWS_CONFLICTS):
+            return self
         if problems := self.unfixable_problems():
             raise ValueError("\n".join(problems))
         return self
@@ -518,6 +527,7 @@ class RunConfig(Section):
             *self._checkpoint_problems(is_final),
             *self._guard_problems(is_final),
             *self._mode_problems(),
+            *self._epoch_problems(),
             *self.voting.problems(
                 rollout.completions_per_prompt, vote_seconds=vote_seconds, stop_decided=rollout.stop_decided
             ),
@@ -525,7 +535,7 @@ class RunConfig(Section):
                 top_p=rollout.top_p,
                 top_k=rollout.top_k,
                 min_p=rollout.min_p,
-                num_steps=self.run.num_steps,
+                num_steps=self.run.num_steps if is_final or self.run.num_epochs is None else 0,
                 is_final=is_final,
             ),
         ]
@@ -729,4 +739,11 @@ class RunConfig(Section):
             yield (
                 f"data.groups={groups} is used only with run.mode=train_only, got run.mode={mode}; change the mode or "
                 "remove data.groups"
+            )
+
+    def _epoch_problems(self) -> Iterator[str]:
+        if self.run.num_epochs is not None and self.run.mode == "train_only":
+            yield (
+                f"run.num_epochs={self.run.num_epochs:g} counts passes over prompts, but run.mode=train_only uses each "
+                "stored group once; set run.num_steps instead"
             )

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Options, Registry
 
-from .aliases import conversion_hint, leaves, translate_foreign_name
+from .aliases import leaves, translate_foreign_name
 from .schema import Plugin, RunConfig
 from .spelling import intended_name
 
@@ -152,9 +152,8 @@ def suggest_override_syntax(word: str) -> str:
     if word.startswith("-") and name in _NO_SETTINGS:
         return f"write {_NO_SETTINGS[name]}"
     ours = name if "." in name and section_at(name.split(".")[:1]) else _guess_setting(name)
-    conversion = conversion_hint(name)
-    shown = value if equals and not conversion else "VALUE"
-    return f"write {translate_foreign_name(ours) or ours}={shown}{conversion}" if ours else ""
+    shown = value if equals else "VALUE"
+    return f"write {translate_foreign_name(ours) or ours}={shown}" if ours else ""
 
 
 def _guess_setting(name: str) -> str | None:
@@ -196,7 +195,7 @@ def _translated(name: str, value: object) -> list[str]:
         return []
     inside = list(leaves(name, value))
     known = {one: ours for one in inside if (ours := _guess_setting(one))}
-    lines = [f"{one}: unknown key; did you mean {ours}?{conversion_hint(one)}" for one, ours in known.items()]
+    lines = [f"{one}: unknown key; did you mean {ours}?" for one, ours in known.items()]
     if lines and len(known) < len(inside):
         lines.append(f"{name}: unknown key; {len(inside) - len(known)} more settings in it are not known here")
     return lines
@@ -221,7 +220,7 @@ def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: t
         if len(elsewhere) == 1 and "_" in key and elsewhere[0].count(".") == 1 and not _scope_of(name):
             close = elsewhere[0]
     if close:
-        return f"; did you mean {close}?{conversion_hint(name)}"
+        return f"; did you mean {close}?"
     if not own:
         return " (it has no options). Remove it."
     if prefix[-1:] == ("options",):

@@ -92,7 +92,7 @@ def train(
     times: StartTimes | None = None,
     open_stack: OpenActors = open_run_actors,
 ) -> RunResult:
-    """Start or resume a run, and train until `run.num_steps` steps are complete.
+    """Start, resume or fork a run, and train until its last step or its time limit.
 
     Args:
         config: a preset name, a YAML file, a dictionary or a `RunConfig`. It is optional with `resume`.
@@ -107,10 +107,9 @@ def train(
         callbacks: functions that receive each finished `Step` in this process. If one raises an exception, the run
             saves a checkpoint and the exception propagates.
         resume: the directory or name of a run to continue, or the URL of its remote copy (`run.copy_to`), which is
-            downloaded first. The run keeps its stored configuration. Overrides may change operational settings such as
-            samplers, steps, paths and timeouts, but not settings that affect what the run learns. True resumes the run
-            in `run.dir` if there is one, and starts it otherwise. If that run is done and has all its steps, its result
-            is returned.
+            downloaded first. The run keeps the settings that you do not change. A checkpoint's directory forks a new
+            run into `run.dir`. True resumes the run in `run.dir` if there is one, and starts it otherwise. If that run
+            is done and has all its steps, its result is returned.
         live: whether to show the live display. With None, the configuration and the terminal decide.
         times: startup timings that the caller began to measure before this call.
         open_stack: a function that provides the run's Ray actors, such as samplers and learner ranks. By default, the

@@ -37,6 +37,8 @@ _ADDED_TO_SOURCES: dict[str, Any] = {
     "continue_final_message": False,
 }
 ADDED_SETTINGS: dict[str, Any] = {
+    "run.num_epochs": None,
+    "run.max_hours": None,
     "run.copy_to": "",
     "run.baseline_dir": "",
     "run.safe_mode": "auto",
@@ -89,6 +91,7 @@ ADDED_SETTINGS: dict[str, Any] = {
     "cluster.voter_labels": {},
     "report.prometheus_in_jobs": True,
     "report.profile_steps": [],
+    "report.tracked_prompts": 0,
 }
 """The value of each setting for a run whose config.yaml lacks it. `*` stands for every item of a list.
 
@@ -129,6 +132,9 @@ _REPLACED_VALUES = {
 
 
 _UNHASHED: dict[str, Any] = {
+    "run.num_epochs": None,
+    "run.max_hours": None,
+    "report.tracked_prompts": 0,
     "run.baseline_dir": "",
     "voting.keep_stop_string": False,
     "voting.ineligible": "block",

@@ -69,6 +69,13 @@ class PromptOrder:
             place = int(_permutation(self._seed, epoch, index, size)[place])
         return self._prompts[part.start + place * self._unit + inside]
 
+    def num_distinct(self, count: int) -> int:
+        """Return the number of different prompts at the first `count` positions."""
+        schedule = self._mixing_schedule
+        around, turn = divmod(count // self._unit, len(schedule))
+        turns = (around * schedule.count(index) + schedule[:turn].count(index) for index in range(len(self._parts)))
+        return sum(min(one * self._unit, part.stop - part.start) for one, part in zip(turns, self._parts, strict=True))
+
 
 @lru_cache(maxsize=64)  # keeps the current epoch of each source
 def _permutation(seed: int, epoch: int, index: int, size: int) -> np.ndarray:

@@ -128,7 +128,7 @@ class Evaluator:
             show_progress: called with a line that says which model is evaluated.
             with_greedy: whether to add a greedy pass if `evaluation.greedy` asks for one at this step. An evaluator
                 that compares evaluations (`is_compared`) always does so.
-            may_stop: whether a callback can make this evaluation the last one.
+            may_stop: whether a callback or the time limit can make this evaluation the last one.
         """
         may_be_greedy = with_greedy or self._book is not None
         passes = self._sampling(may_be_greedy and needs_greedy_pass(self._config, step, self._branch, may_stop))

@@ -33,6 +33,7 @@ from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps
 from ..records.checkpoint_files import being_read
 from ..records.evaluation_identity import attempts_with_other_passes
 from ..records.export_evidence import UNVERIFIED, had_no_gradient, is_verified, review_command
+from ..records.fork_record import read_fork
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import needs_reference
 from ..records.model_folder import FOLDER, has_model, install_model
@@ -125,6 +126,8 @@ def _write_files(
     write_prompt_format(staged, config, final, extractor, method, sample=sample, max_context=_max_context(config))
     with open(staged / "README.md", "a", encoding="utf-8") as card:
         card.write(describe_rewards(config.voting) if is_trained else "")
+        if (fork := read_fork(config.run_path)) is not None:
+            card.write(f"\n## Parent run\n\n{fork.describe(Path(fork.parent).name)}\n")
         if changes := [f"- {describe_stretch(stretch)}\n" for stretch in stretches_in_force(config.run_path)]:
             card.write(f"\n## Changes during the run\n\n{''.join(changes)}")
         weights = f"the weights of step {step}" if step else "the untrained base model"

@@ -74,6 +74,7 @@ class GuardActions:
         self._run_path = run_path
         self._branch = branch
         self._incarnation = incarnation
+        self._first_step = step
         self._finish_checkpoint = finish_checkpoint
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
@@ -175,7 +176,8 @@ class GuardActions:
             StorageError: the intervention could not be recorded.
         """
         due = self._take_due_alerts(step)
-        if self._record.withdraw(self._branch, step, due[-1] if due else None, self._incarnation):
+        is_repeated = step > self._first_step  # The steps up to the checkpoint are final, and so are their actions.
+        if is_repeated and self._record.withdraw(self._branch, step, due[-1] if due else None, self._incarnation):
             _LOG.info(
                 f"guard: the actions taken after {step} steps are undone. The run repeated those steps after a "
                 "restart, and this time the guard did not raise the same warning or alarm."
@@ -191,6 +193,8 @@ class GuardActions:
         # Retry a rollback that guard.max_rollbacks prevented, if a resume has raised that limit.
         refused = frozenset[str]() if self._has_no_rollbacks_left else {"rollback", "switch_vote"}
         asked = {action for row in known for action in row.wanted} - refused
+        if not is_repeated:  # Another verdict on the checkpoint's steps must not lower the rate a second time.
+            asked |= self._record.tuning_actions(self._branch, step)
         more = [action for action in wanted if action not in asked]
         if more or not known:
             self._record.add(self._intervention(kind, step, verdict, more))

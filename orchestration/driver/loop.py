@@ -10,6 +10,7 @@ sampler, voting worker or learner rank has a timeout.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
@@ -39,6 +40,7 @@ from .recovery import FIRST_STEPS, Phase
 from .reporting.step_report import StepReporter
 from .restore import restore
 from .run import Run
+from .time_limit import TimeLimit
 from .weight_sync import Weights
 
 _LOG = logging.getLogger(__name__)
@@ -105,13 +107,16 @@ class TrainingLoop:
         self._eval_metrics: Mapping[str, float] = {}
         self.stop_reason = ""
         """The sign of collapse that ended training early, in a run that then exports its best model."""
+        self.time_limit = TimeLimit(config.run.max_hours, run.accountant)
+        if config.run.max_hours is not None:
+            run.display.limit_time(3600 * config.run.max_hours - run.accountant.total_seconds)
 
     @property
     def _last_step(self) -> int:
-        return self.state.step if self.stop_reason else self.run.last_step
+        return self.state.step if self.stop_reason or self.time_limit.is_reached else self.run.last_step
 
     def train(self) -> None:
-        """Train until `run.num_steps` steps are complete, evaluating and checkpointing between steps.
+        """Train until the last step or the time limit, evaluating and checkpointing between steps.
 
         The first error of any stage propagates to the caller.
         """
@@ -120,6 +125,8 @@ class TrainingLoop:
             self.publish_start()
             self._run_pilot_if_due()
             self.run.accountant.switch(account.OTHER)
+            if self.state.step:
+                self.time_limit.check()
             self._evaluate_if_due()
             self.run.times.mark(EVALUATION)
             self._apply_guard_actions()
@@ -141,9 +148,17 @@ class TrainingLoop:
                     self._finish_save()  # The node may vanish during the next step.
                 elif is_last or self.checkpoints.is_due(self.state.step, self._ranking()):
                     self._begin_save()
+            self._record_time_limit()
             self._check_last_weights()
             self.log.flush()
             self._finish_save()
+
+    def _record_time_limit(self) -> None:
+        """Log and store that the time limit has ended the run, if it has."""
+        hours = self.time_limit.max_hours
+        if hours is not None and self.time_limit.is_reached and self.state.step < self.run.last_step:
+            _LOG.info(f"Training ends after {counted(self.state.step, 'step')}, because of run.max_hours={hours:g}.")
+            self.run_dir.record_time_limit(hours)
 
     def _record_startup_times(self, *, has_updated: bool) -> None:
         """Record how long the run took to reach its first vote and, if `has_updated`, its first policy update."""
@@ -291,7 +306,9 @@ class TrainingLoop:
             self._evaluate_if_due()
         finally:
             self.run.callbacks.call(self.state.branch, self.state.step, {**metrics, **self._eval_metrics})
-        if self.run.callbacks.stop_step and not self._eval_metrics:
+        self.time_limit.step_seconds = metrics["time/step_seconds"]
+        self.time_limit.check()
+        if (self.run.callbacks.stop_step or self.time_limit.is_reached) and not self._eval_metrics:
             self._evaluate_if_due()
 
     def _evaluate_if_due(self) -> None:
@@ -312,12 +329,14 @@ class TrainingLoop:
             self.run.display.phase("evaluate", progress)
 
         self.log.flush()
+        began = time.monotonic()
         with self.clock.between("evaluation"), self.run.accountant.spending(account.EVALUATION):
             recovered = self._recover_evaluation_groups()
-            may_stop = bool(self.run.callbacks.functions)
+            may_stop = bool(self.run.callbacks.functions or self.config.run.max_hours)
             values = self.evaluator.run(step, self.weights.version, recovered, show, may_stop=may_stop)
         with self.run.accountant.spending(account.EVALUATION):  # The report waits for the audit's scores.
             self._eval_metrics = self.reporter.report_evaluation(step, values)
+        self.time_limit.evaluation_seconds = max(self.time_limit.evaluation_seconds, time.monotonic() - began)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
         """Return any evaluation completions for the current step that were saved before a restart.

@@ -13,6 +13,7 @@ from quorum.types import GroupKey, Role
 
 from ..cluster.actors import RunActors
 from ..records.checkpoint import LoopState, latest_checkpoint, read_labels
+from ..records.fork_record import first_group_id
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import quarantined_groups
 from ..records.label_history import LabelHistory
@@ -51,7 +52,8 @@ def restore(
         return state, history, {}
     if (found := latest_checkpoint(run_dir.path)) is not None:
         path, state = found
-        history = label_history(config.voting, read_labels(path))
+        has_same_data = state.next_group_id > first_group_id(run_dir.path)  # Other data can reuse the prompts' IDs.
+        history = label_history(config.voting, read_labels(path) if has_same_data else {})
     record = GuardRecord(run_dir.path)
     state = replace(state, branch=record.branch, label_schedule=_label_schedule(config, run_dir.path, state))
     roles = [Role.TRAIN] if actors.teachers is None else [Role.TRAIN, Role.TEACHER]

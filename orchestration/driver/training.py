@@ -96,11 +96,7 @@ def run_training(
         run = check_run(config, overrides, resume)
         resolved = run.config
         checked = run.checked
-        if run.resumed is None:
-            run_dir = RunDir.create(resolved, checked.prompts_hash, overrides)
-        else:
-            words = [*overrides, *(choice.override for choice in run.choices)]
-            run_dir = RunDir.resume(run.resumed, resolved, words, run.stretch, checked.prompts_hash)
+        run_dir = _open_directory(run, overrides)
         with (
             Display(resolved, run_dir.path, live=live) as display,
             background_copy(resolved, run_dir.path, display.phase),
@@ -119,12 +115,24 @@ def run_training(
             yield FinishedRun(run_dir.path, num_steps, resolved.run.seed)
 
 
+def _open_directory(run: CheckedRun, overrides: Sequence[str]) -> RunDir:
+    """Lock the run's directory. It is created for a new run and for a fork."""
+    config, path, prompts_hash = run.config, run.resumed, run.checked.prompts_hash
+    if path is None:
+        return RunDir.create(config, prompts_hash, overrides, run.origins)
+    if run.fork is not None:
+        path = config.run_path.absolute()
+        run.fork.create(path)
+    words = [*overrides, *(choice.override for choice in run.choices)]
+    return RunDir.resume(path, config, words, run.stretch, prompts_hash, run.origins)
+
+
 def _announce(run: CheckedRun, path: Path) -> None:
     """Log the run's data, automatic choices and warnings, and store its first prompt in the run directory `path`."""
     config = run.config
     checked = run.checked
     choices = choices_in_force(config, path)
-    summary = list(summary_lines(config, checked))
+    summary = list(summary_lines(config, checked, run.progress))
     if choices:
         summary.append(f"automatic        {counted(len(choices), 'setting')}, listed with reasons in {LOG_FILE}")
     notes = [*run.resume_notes, *mode_notes(config, checked), *safe_mode_notes(config)]

@@ -80,7 +80,7 @@ class Submission:
     again: bool = False
     """Whether the run was submitted before, and is now resubmitted by `quorum resume` or after a node failure.
 
-    If the run directory exists, the run then resumes with its stored configuration and ignores the original arguments.
+    If the run directory exists, the run then ignores the original overrides. It gets the edits of its CONFIG file.
     """
     overrides: tuple[str, ...] = ()
     """Additional setting overrides that apply every time the job starts the driver, including after a failure."""

@@ -74,7 +74,7 @@ def submission_from_config(
         retries: See `Submission.retries`.
         working_dir: The directory to upload to every node, or None to upload nothing.
         driver_cpus: See `Submission.driver_cpus`.
-        resume: Continue the run in run.dir if there is one, with its stored configuration and these overrides.
+        resume: Continue the run in run.dir if there is one, with these overrides and any edits of `config`.
         runtime_env: The user's Ray runtime environment.
 
     Raises:

@@ -123,15 +123,15 @@ class Supervisor:
         Args:
             arguments: The CONFIG argument and the overrides for a new run.
             resume: If the run exists, continue it and apply the overrides in `arguments`.
-            again: If the run exists, continue it and ignore `arguments`. Use this when a job is submitted again, so
-                that its original arguments do not undo later changes to the run's configuration.
+            again: If the run exists, continue it and ignore those overrides. Use this when a job is submitted again, so
+                that they do not undo later changes. In both cases, the run gets the edits of a CONFIG file.
         """
         if (resume or again) and (code := self._fetch_copy(arguments)):
             return code
         was_started = (resume or again) and self._is_started()
         kept = resume_overrides(arguments) if resume else []
-        if was_started and resume and arguments:
-            _log(f"Resuming {self._run} with its stored configuration and the overrides. {arguments[0]} is ignored.")
+        if was_started and arguments and os.path.isfile(arguments[0]):
+            kept = [arguments[0], *kept]
         attempt, is_first, reached, missing_since = 0, True, self._latest_checkpoint(), None
         while True:
             code = self._run_child(

@@ -18,12 +18,12 @@ from ..records.jsonl import stream_rows
 from ..records.layout_record import read_layout
 from ..records.record_file import read_record
 from ..records.run_config import stored_config
+from ..records.run_dir import ACCOUNT_FILE
 from ..records.run_reader import METRICS_FILE
 from ..records.start_times import EVALUATION as FIRST_EVALUATION
 from ..records.start_times import GROUPS, UPDATE, read_start
 from .metrics import HANDOVER_PARTS
 
-FILE = "account.json"
 START, GENERATION, VOTING, LEARNING = "start", "generation", "voting", "learning"
 HANDOVER, EVALUATION, SAVING, OTHER = "handover", "evaluation", "saving", "other"
 PARTS = (START, GENERATION, VOTING, LEARNING, HANDOVER, EVALUATION, SAVING, OTHER)
@@ -85,7 +85,7 @@ def read_account(run_dir: str | Path) -> Account:
         DataError: the run's account or configuration is damaged.
     """
     path = Path(run_dir)
-    stored = read_record(path / FILE, Account)
+    stored = read_record(path / ACCOUNT_FILE, Account)
     if stored is None:
         return _estimate(path)
     seconds = {part: stored.seconds.get(part, 0.0) for part in PARTS}

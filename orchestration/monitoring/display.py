@@ -94,7 +94,7 @@ class Display(Heartbeat):
             stream: the output stream. The default is standard error, which leaves standard output for the result.
         """
         super().__init__(self._write_line)
-        self._num_steps, self._run_path = config.run.num_steps, run_path
+        self._num_steps, self._run_path = config.run.step_limit, run_path
         self._stream = stream or sys.stderr
         wanted = config.report.live == "auto" and self._stream.isatty() and os.environ.get("TERM") != "dumb"
         self._is_live = wanted if live is None else live
@@ -150,6 +150,10 @@ class Display(Heartbeat):
             with self._ignore_output_errors():
                 self._live.stop()
             self._live = None
+
+    def limit_time(self, seconds: float) -> None:
+        """Never show more time left than `seconds` from now, which is when the run's time limit ends it."""
+        self._training.ends_by = time.monotonic() + seconds
 
     def begin_attempt(self, steps_done: int, num_evaluation_prompts: int = 0) -> None:
         """Start counting training steps from `steps_done`. Call this again after a restart or a rollback."""

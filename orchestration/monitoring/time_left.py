@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -45,6 +46,8 @@ class TrainingTask(Task):
     def __init__(self, config: RunConfig) -> None:
         super().__init__(config.run.num_steps, "steps")
         self._config = config
+        self.ends_by = math.inf
+        """The monotonic time of the run's time limit."""
         self._steps: deque[_Step] = deque(maxlen=RECENT_STEPS)
         self._evaluations: deque[_Evaluation] = deque(maxlen=RECENT_PAUSES)
         self._saves: deque[float] = deque(maxlen=RECENT_PAUSES)
@@ -87,7 +90,8 @@ class TrainingTask(Task):
         tasks = open_tasks()
         phases = tasks[tasks.index(self) + 1 :] if self in tasks else []
         phases = [phase for phase in phases if not phase.is_upper_bound or phase.share >= MIN_BOUND_SHARE]
-        return max([left, *(phase.seconds_left() or 0.0 for phase in phases)])
+        left = max([left, *(phase.seconds_left() or 0.0 for phase in phases)])
+        return min(left, max(0.0, self.ends_by - time.monotonic()))
 
     def _measure(self, values: Mapping[str, float]) -> None:
         if "time/step_seconds" not in values:

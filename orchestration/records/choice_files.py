@@ -16,6 +16,7 @@ from quorum.migration import migrated_choice
 from quorum.utils.storage import write_atomic
 
 from .jsonl import append_rows, read_rows
+from .origins import read_origins
 
 CHOICES = "choices.jsonl"
 """The record of which values Quorum chose, and of each choice's kind. `config.yaml` holds the values in force."""
@@ -30,13 +31,15 @@ def append_choices(run_path: Path, choices: Iterable[Choice]) -> None:
 
 
 def logged_choices(run_path: Path, config: RunConfig) -> list[Choice]:
-    """Return the latest logged choice of each setting, unless `config` has another value for it.
+    """Return the latest logged choice of each setting, unless the user has set it or `config` has another value.
 
     Raises:
         DataError: a row does not describe a setting.
     """
     latest = {choice.setting: choice for choice in read_choices(run_path)}
-    return [choice for choice in latest.values() if choice.holds_in(config)]
+    own = read_origins(run_path).own or ()
+    automatic = [choice for choice in latest.values() if choice.kind == "fallback" or choice.setting not in own]
+    return [choice for choice in automatic if choice.holds_in(config)]
 
 
 def read_choices(run_path: Path) -> list[Choice]:

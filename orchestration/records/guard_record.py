@@ -79,6 +79,11 @@ class GuardRecord:
         """
         return [row for row in self.standing if (row.branch, row.step, row.kind) == (branch, step, kind)]
 
+    def tuning_actions(self, branch: int, step: int) -> frozenset[str]:
+        """Return the changes to the learning rate or KL coefficient that were made at `step` and are still in force."""
+        here = [row for row in self.standing if (row.branch, row.step) == (branch, step)]
+        return _TUNING_ACTIONS & {action for row in here for action in row.actions}
+
     def withdraw(self, branch: int, step: int, kind: str | None, incarnation: int) -> bool:
         """Undo a change to the learning rate or KL coefficient if the guard's reason for it disappears after a restart.
 

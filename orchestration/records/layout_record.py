@@ -8,6 +8,22 @@ from pathlib import Path
 from .record_file import read_record, write_record
 
 FILE_NAME = "layout.json"
+RESIZABLE = frozenset(
+    {
+        "cluster.colocate",
+        "rollout.num_samplers",
+        "rollout.tensor_parallel_size",
+        "rollout.fleet",
+        "learner.num_ranks",
+        "learner.zero_stage",
+        "learner.gradient_checkpointing",
+        "learner.offload",
+        "learner.max_tokens_per_micro_batch",
+        "voting.service.num_replicas",
+        "sync.bucket_mib",
+    }
+)
+"""The settings that follow from the GPUs, and that change the training only by rounding."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

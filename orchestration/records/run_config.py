@@ -4,21 +4,29 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from quorum.configs.identity import STEERABLE, is_path_setting
-from quorum.configs.load import given_value, load_config, preset_values, read_places
+from quorum.configs.dictionaries import as_override
+from quorum.configs.edits import edits_between
+from quorum.configs.identity import STEERABLE, is_path_setting, is_under
+from quorum.configs.load import given_value, load_config, own_tree, preset_values, read_places, read_tree
 from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import hide_secrets
 from quorum.configs.sections import Plugin, Section, changed, flattened, without_settings
+from quorum.configs.setting_names import names_in, overlaps
 from quorum.errors import ConfigError, DataError, join_names
+from quorum.migration import migrated_config
 from quorum.registry import Registry
 from quorum.utils.ray_job import is_ray_job
 
 from .choice_files import read_choices
 from .input_record import with_recorded_commit
+from .origins import file_name, read_origins
 from .run_dir import read_info
 from .stored_split import with_stored_split
+from .stretches import steerable_values, with_values
 
 _LOG = logging.getLogger(__name__)
 
@@ -29,6 +37,7 @@ def stored_config(
     registries: Mapping[str, Registry] | None = None,
     *,
     source: str | Path | RunConfig | None = None,
+    allows_conflicts: bool = False,
 ) -> RunConfig:
     """Rebuild a stored run's configuration.
 
@@ -36,8 +45,9 @@ def stored_config(
         path: the run's directory.
         overrides: settings in the form `section.field=value`.
         registries: the plug-in registries, if the caller will run the plug-ins. These then need the user's approval.
-        source: a preset, file or configuration that a resume names. Only the user's own settings in it apply, followed
-            by the overrides of the run's earlier commands. The run keeps the values of all other settings.
+        source: a preset, file or configuration that a resume names. Only the user's edits of it apply.
+        allows_conflicts: whether `overrides` and `source` may conflict with the run's settings. An edit of
+            `config.yaml` always may, because only a resume can resolve it.
 
     Raises:
         DataError: the directory has no `config.yaml`.
@@ -47,36 +57,71 @@ def stored_config(
     if not file.is_file():
         raise DataError(f"Run directory {path} has no config.yaml. Give a directory that `quorum train` created.")
     if source is None:
-        config = load_config(file, overrides, registries)
+        config = load_config(file, overrides, registries, allows_conflicts=allows_conflicts or not overrides)
     else:
-        earlier = _binding_overrides(path)
-        _warn_of_hidden_values(source, earlier, overrides)
-        config = load_config(source, overrides, registries, stored=(path, earlier))
-        _check_preset(config, source, [*earlier, *overrides])
-        if is_ray_job() and given_value(source, [*earlier, *overrides], "cluster.address") is None:
+        edits, hidden = file_edits(path, source)
+        for name in (name for name in hidden if not any(overlaps(name, typed) for typed in names_in(overrides))):
+            _LOG.warning(
+                f"An earlier command's override of {name} still replaces the value in {source}. To change it, pass "
+                f"{name}=VALUE."
+            )
+        config = load_config(source, overrides, registries, stored=(path, edits), allows_conflicts=allows_conflicts)
+        typed = [*typed_overrides(path), *overrides]
+        _check_preset(config, source, typed)
+        if is_ray_job() and given_value(source, typed, "cluster.address") is None:
             config = without_settings(config, ["cluster.address"])  # The job's cluster replaces the saved one.
     config = read_places(path).with_prompt_ids(with_recorded_commit(config, path))
     return with_stored_split(config, path)
 
 
-def _binding_overrides(path: Path) -> list[str]:
-    """Return the run's earlier overrides. Those that Quorum has planned, such as the pilot's limit, yield to a file."""
+def last_config(path: Path) -> RunConfig:
+    """Return the configuration that the run last stored, without any later edit of its `config.yaml`."""
+    written, now = _written_settings(path), _present_settings(path)
+    if written:
+        undo = [as_override((section, values)) for section, values in written.items() if values != now.get(section)]
+        return stored_config(path, undo, allows_conflicts=True)
+    stored = stored_config(path)
+    values = steerable_values(stored)
+    edited = {name: value for name, value in read_info(path).steered.items() if values.get(name, value) != value}
+    return with_values(stored, edited)
+
+
+def config_edits(path: Path, last: RunConfig) -> list[str]:
+    """Return the user's edits of the run's `config.yaml` as overrides. `last` is the result of `last_config`."""
+    before, after = (dict(flattened(config.model_dump(mode="json"))) for config in (last, stored_config(path)))
+    return [as_override((name, value)) for name, value in after.items() if before.get(name, ...) != value]
+
+
+def _written_settings(path: Path) -> dict[str, Any]:
+    written = read_origins(path).settings
+    return written and migrated_config(written, asdict(read_info(path)))
+
+
+def _present_settings(path: Path) -> dict[str, Any]:
+    return hide_secrets(read_tree(path / "config.yaml")[0])
+
+
+def file_edits(path: Path, source: str | Path | RunConfig) -> tuple[list[str], list[str]]:
+    """Find the values in the user's `source` that the run in `path` has not seen there before.
+
+    Returns:
+        (the edits as overrides, the names of those that do not apply). If a run has no record of the file's earlier
+        content, a value that differs from an override may be older than that override, and so does not apply.
+    """
+    origins = read_origins(path)
+    seen = origins.files.get(file_name(source))
+    before = read_tree(path / "config.yaml")[0] if seen is None else seen
+    edits = dict(edits_between(before, own_tree(source)))
+    undated = names_in(typed_overrides(path)) if seen is None and not origins.knows_all_files else set()
+    hidden = [name for name in edits if any(overlaps(name, typed) for typed in undated)]
+    applied = [as_override((name, value)) for name, value in edits.items() if name not in hidden]
+    return applied, [name for name in hidden if is_under(name, STEERABLE)]
+
+
+def typed_overrides(path: Path) -> list[str]:
+    """Return the overrides of the run's earlier commands, and its fallbacks. Values that Quorum planned are omitted."""
     planned = {choice.override for choice in read_choices(path) if choice.kind != "fallback"}
     return [word for word in read_info(path).overrides if word not in planned]
-
-
-def _warn_of_hidden_values(source: str | Path | RunConfig, earlier: Sequence[str], overrides: Sequence[str]) -> None:
-    """Warn if an earlier override keeps a value in the user's file from steering the run."""
-    if isinstance(source, RunConfig) or not Path(source).is_file():
-        return
-    names = {word.partition("=")[0].strip() for word in earlier} & set(STEERABLE)
-    for name in sorted(names):
-        in_file = given_value(source, [], name)
-        if in_file not in (None, given_value(source, earlier, name)) and given_value(None, overrides, name) is None:
-            _LOG.warning(
-                f"An earlier command's override of {name} still replaces the value in {source}. "
-                f"To change it, pass {name}=VALUE."
-            )
 
 
 def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:
@@ -104,8 +149,6 @@ class SettingChange(NamedTuple):
     name: str
     old: Any
     new: Any
-    is_explicit: bool
-    """True if the user set the new value in a file or an override. False if it is just the setting's default."""
 
 
 def setting_changes(old: Section, new: Section, prefix: str = "") -> Iterator[SettingChange]:
@@ -115,7 +158,7 @@ def setting_changes(old: Section, new: Section, prefix: str = "") -> Iterator[Se
         if isinstance(before, Section) and isinstance(after, Section) and not isinstance(before, Plugin):
             yield from setting_changes(before, after, f"{prefix}{name}.")
         elif before != after:
-            yield SettingChange(prefix + name, before, after, name in new.model_fields_set)
+            yield SettingChange(prefix + name, before, after)
 
 
 def _check_preset(config: RunConfig, source: str | Path | RunConfig, overrides: Sequence[str]) -> None:

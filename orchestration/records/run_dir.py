@@ -37,9 +37,10 @@ from quorum.utils.terminal import shell_quote
 from .code_record import record_code
 from .fetch_record import read_fetch_record
 from .jsonl import as_fields
+from .origins import Origins, read_origins, write_origins
 from .remote_logs import FOLDER as PARTS
 from .split_record import write_split_record
-from .stretches import Stretch, record_stretch, steerable_values
+from .stretches import Stretch, record_stretch
 
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
@@ -49,6 +50,7 @@ The job cannot ask Git, because the code is sent to the cluster without the repo
 _GIT_SECONDS = 10.0
 SAMPLE_FILE = "first_prompt.json"
 """The name of the file in the run directory that shows the first prompt as the model sees it."""
+ACCOUNT_FILE = "account.json"
 SUBDIRECTORIES = ("groups", "audit", "checkpoints")
 TRACKERS_FILE = "sinks.json"
 """The file in the run directory that records what each experiment tracker has received, for use after a resume."""
@@ -93,16 +95,18 @@ class RunInfo:
     overrides: tuple[str, ...] = ()
     """The setting overrides that were given on the command line when the run was started or resumed.
 
-    If the run is resumed with its original preset or YAML file, they are applied on top of that file.
+    The values that Quorum chose after the first start are included.
     """
     restarts: int = 0
     """The number of attempts that followed a failure. A rollback or a resume after a stop does not count."""
     copy_id: str = ""
     """The ID that replaces `run_id` in experiment trackers if this directory is a copy of a run, otherwise empty."""
     steered: dict[str, Any] = field(default_factory=dict)
-    """The steerable settings of the latest attempt, by which a resume notices an edit of `config.yaml`."""
+    """The steerable settings of the latest attempt. It is empty if the run has `origins.json`, which holds all."""
     drivers: tuple[str, ...] = ()
     """The stored form of `lineage`. It is empty until the first resume."""
+    reached_hours: float = 0.0
+    """The value of `run.max_hours` that has ended the run, or 0 if none has."""
 
     @property
     def lineage(self) -> tuple[str, ...]:
@@ -129,7 +133,9 @@ class RunDir:
         self._lock = lock
 
     @classmethod
-    def create(cls, config: RunConfig, prompts_hash: str = "", overrides: Sequence[str] = ()) -> RunDir:
+    def create(
+        cls, config: RunConfig, prompts_hash: str = "", overrides: Sequence[str] = (), origins: Origins | None = None
+    ) -> RunDir:
         """Create and lock a new run directory, or fill an empty one. It counts as a run once it has `run.json`.
 
         Raises:
@@ -144,7 +150,7 @@ class RunDir:
         words, ours = tuple(overrides), _driver_fields(run_id, 0, config)
         info = RunInfo(run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=RULES, overrides=words, **ours)
         try:
-            return create(path, info, config)
+            return create(path, info, config, origins or Origins())
         except (OSError, StorageError) as exc:
             if not is_vacant(path):
                 raise already_exists_error(path) from exc
@@ -152,12 +158,12 @@ class RunDir:
             raise cannot_create_error(path, getattr(cause, "strerror", None) or cause) from exc
 
     @classmethod
-    def _create_atomically(cls, path: Path, info: RunInfo, config: RunConfig) -> RunDir:
+    def _create_atomically(cls, path: Path, info: RunInfo, config: RunConfig, origins: Origins) -> RunDir:
         beside = path.with_name(f".{path.name}.{info.run_id}.tmp")
         try:
             beside.mkdir(parents=True)
             run = cls(beside, info, _lock(beside))
-            run._write_first_files(path, config)
+            run._write_first_files(path, config, origins)
             beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
         finally:
             shutil.rmtree(beside, ignore_errors=True)  # The temporary directory exists only after a failure.
@@ -165,7 +171,7 @@ class RunDir:
         return run
 
     @classmethod
-    def _create_in_place(cls, path: Path, info: RunInfo, config: RunConfig) -> RunDir:
+    def _create_in_place(cls, path: Path, info: RunInfo, config: RunConfig, origins: Origins) -> RunDir:
         """Fill an empty directory. A rename would fail for a mount point, and would lose its permissions."""
         run = cls(path, info, _lock(path))
         with ExitStack() as on_failure:
@@ -173,15 +179,15 @@ class RunDir:
             if not is_vacant(path):  # Another run has started and ended since the first check.
                 raise already_exists_error(path)
             on_failure.callback(_remove_run_files, path)
-            run._write_first_files(path, config)
+            run._write_first_files(path, config, origins)
             on_failure.pop_all()
         return run
 
-    def _write_first_files(self, final_path: Path, config: RunConfig) -> None:
+    def _write_first_files(self, final_path: Path, config: RunConfig, origins: Origins) -> None:
         for name in SUBDIRECTORIES:
             (self.path / name).mkdir()
         self._record_inputs(config, Places().with_current(final_path, config))
-        write_atomic(self.path / "config.yaml", dump_config(config))
+        self._write_config(config, origins)
         self._write_info()
 
     @classmethod
@@ -192,6 +198,7 @@ class RunDir:
         overrides: Sequence[str] = (),
         stretch: Stretch | None = None,
         prompts_hash: str = "",
+        origins: Origins | None = None,
     ) -> RunDir:
         """Lock the directory of an existing run in order to resume it, and record the restart in `run.json`.
 
@@ -217,7 +224,7 @@ class RunDir:
             run._write_info(copy_id=uuid.uuid4().hex[:12], drivers=(driver,) if is_copy else old.drivers)
         run.info = replace(run.info, state="running", message="", overrides=(*old.overrides, *overrides), **ours)
         run._record_inputs(config, places.with_current(path, config))
-        write_atomic(path / "config.yaml", dump_config(config))
+        run._write_config(config, origins or read_origins(path))
         run._write_info()
         return run
 
@@ -239,8 +246,8 @@ class RunDir:
 
     def store_config(self, config: RunConfig, override: str) -> None:
         """Replace the stored configuration with `config`, and record the `override` by which the two differ."""
-        write_atomic(self.path / "config.yaml", dump_config(config))
-        self._write_info(overrides=(*self.info.overrides, override), steered=steerable_values(config))
+        self._write_config(config, read_origins(self.path))
+        self._write_info(overrides=(*self.info.overrides, override))
 
     def begin_branch(self, branch: int) -> None:
         """Record a rollback in `run.json`, and begin a new attempt. `branch` is the number of rollbacks so far.
@@ -248,6 +255,10 @@ class RunDir:
         Readers then ignore the older log rows of the steps that were rolled back.
         """
         self._write_info(branch=branch, incarnation=self.info.incarnation + 1)
+
+    def record_time_limit(self, hours: float) -> None:
+        """Record in `run.json` that this value of `run.max_hours` has ended the training."""
+        self._write_info(reached_hours=hours)
 
     def set_address(self, address: str) -> None:
         """Save the address of the run's Ray cluster in `run.json`."""
@@ -262,6 +273,10 @@ class RunDir:
         write_atomic(self.path / PLACES_FILE, places.model_dump_json(indent=2) + "\n")
         write_split_record(self.path, config)
         record_code(self.path, config, self.info.incarnation)
+
+    def _write_config(self, config: RunConfig, origins: Origins) -> None:
+        write_atomic(self.path / "config.yaml", dump_config(config))
+        write_origins(self.path, origins, config)
 
     def _write_info(self, **changes: Any) -> None:
         self.info = replace(self.info, **changes)
@@ -438,7 +453,8 @@ def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str
         "quorum_version": __version__,
         "submitted_as": os.environ.get(SUBMITTED_AS, ""),
         "commit": commit(),
-        "steered": steerable_values(config),
+        "steered": {},
+        "reached_hours": 0.0,
     }
 
 

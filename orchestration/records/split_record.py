@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from quorum.configs.data_sections import HeldOutPrompts
@@ -22,18 +22,32 @@ class SplitRecord:
 
     held_out: tuple[HeldOutPrompts, ...]
     """One entry for each source of `data.train`."""
+    only_evaluated: dict[str, HeldOutPrompts] = field(default_factory=dict)
+    """The held-out prompts of each file that a fork no longer trains on, by file name."""
 
 
 def write_split_record(run_path: Path, config: RunConfig) -> None:
     """Store the held-out prompts that the training sources carry, if they have any."""
     held_out = tuple(source.held_out for source in config.data.train)
-    if any(one.prompt_ids or one.excluded_ids for one in held_out):
-        write_record(run_path / FILE_NAME, SplitRecord(held_out))
+    paired = {index for source in config.data.train for index in held_out_parts(config, source)}
+    others = [source for index, source in enumerate(config.evaluation.data) if index not in paired]
+    only_evaluated = {Path(source.path).name: source.held_out for source in others if source.held_out.prompt_ids}
+    has_prompts = only_evaluated or any(one.prompt_ids or one.excluded_ids for one in held_out)
+    if has_prompts or (run_path / FILE_NAME).exists():
+        write_record(run_path / FILE_NAME, SplitRecord(held_out, only_evaluated))
 
 
 def read_split_record(run_path: Path) -> SplitRecord | None:
     """Return the run's record, or None if it has none. Raise DataError for a damaged file."""
     return read_record(run_path / FILE_NAME, SplitRecord)
+
+
+def with_recorded_split(config: RunConfig, record: SplitRecord) -> RunConfig:
+    """Return a configuration whose sources are divided as `record` says."""
+    for index, source in enumerate(config.evaluation.data):
+        if source.part == "held_out" and (prompts := record.only_evaluated.get(Path(source.path).name)):
+            config = changed(config, {f"evaluation.data.{index}": source.with_held_out(prompts)})
+    return with_held_out(config, record.held_out)
 
 
 def with_held_out(config: RunConfig, held_out: Sequence[HeldOutPrompts]) -> RunConfig:

@@ -14,13 +14,13 @@ from quorum.errors import QuorumError
 from quorum.types import Role
 
 from .group_table import GroupFile, closed_files, read_file
-from .split_record import held_out_parts, read_split_record, with_held_out
+from .split_record import held_out_parts, read_split_record, with_held_out, with_recorded_split
 
 
 def with_stored_split(config: RunConfig, run_path: Path) -> RunConfig:
     """Return a configuration whose data is divided as in the run. Nothing is downloaded, and no prompt is rendered."""
     if record := read_split_record(run_path):
-        return with_held_out(config, record.held_out)
+        return with_recorded_split(config, record)
     with suppress(QuorumError):  # A run can be read without its data.
         if may_split_differently(config, run_path):
             on_disk = [file for file in closed_files(run_path, Role.EVAL).values() if file.path.is_file()]

@@ -38,7 +38,9 @@ class Stretch(BaseModel, frozen=True):
     earlier_rules: int | None = None
     """The version of Quorum's rules before the stretch, or None if it has not changed."""
     has_other_prompts: bool = False
-    """Whether the training prompts are rendered differently."""
+    """Whether the training prompts are rendered differently, or come from other data."""
+    has_other_data: bool = False
+    """Whether a fork has replaced the training data."""
 
     @property
     def has_changes(self) -> bool:
@@ -96,7 +98,11 @@ def record_stretch(run_path: Path, incarnation: int, stretch: Stretch | None) ->
     if stretch is not None:
         stretches.append(stretch)
     if stretches != stored:
-        write_atomic(run_path / FILE_NAME, _STRETCHES.dump_json(stretches, indent=2).decode() + "\n")
+        write_stretches(run_path, stretches)
+
+
+def write_stretches(run_path: Path, stretches: Sequence[Stretch]) -> None:
+    write_atomic(run_path / FILE_NAME, _STRETCHES.dump_json(list(stretches), indent=2).decode() + "\n")
 
 
 def steerable_values(config: RunConfig) -> dict[str, Any]:
@@ -108,7 +114,9 @@ def steerable_values(config: RunConfig) -> dict[str, Any]:
 def values_before(stretches: Sequence[Stretch]) -> dict[str, Any]:
     """Return the JSON value that each changed setting of training had before these stretches."""
     values = {name: old for stretch in reversed(stretches) for name, (old, _) in stretch.changes.items()}
-    return {name: value for name, value in values.items() if not name.startswith("evaluation.")}
+    has_other_data = any(stretch.has_other_data for stretch in stretches)  # Its earlier sources are gone.
+    omitted = ("evaluation.", "data.train.") if has_other_data else ("evaluation.",)
+    return {name: value for name, value in values.items() if not name.startswith(omitted)}
 
 
 def with_values(config: RunConfig, values: dict[str, Any]) -> RunConfig:

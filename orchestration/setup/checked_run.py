@@ -3,24 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from quorum.configs.choices import Choice, with_choices
 from quorum.configs.load import stored_values
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
+from quorum.configs.sections import changed
+from quorum.configs.trust import run_of_config
+from quorum.errors import ConfigError, QuorumError
 from quorum.host.machine import gc_reduced
 
+from ..records.fork_files import ForkFiles
+from ..records.fork_record import run_of_checkpoint
 from ..records.input_record import BASE_MODEL, InputRecord
 from ..records.layout_record import LayoutRecord
+from ..records.origins import Origins
 from ..records.remote_fetch import check_copy_to
+from ..records.run_config import last_config
 from ..records.stretches import Stretch
+from .choosers.draft import Progress
 from .machine import Machine
 from .preflight import Preflight, Purpose, preflight
 from .resolve import resolve
 from .resume.changed_data import held_out_notes, label_hashes, label_notes
 from .resume.config import resume_notes
+from .resume.fork import fork_directory, plan_fork
+from .resume.fork_data import held_out_questions
 from .resume.model_versions import commit_choices, model_versions
 from .resume.run_split import with_split_ids
 from .resume.steering import new_stretch
@@ -42,8 +52,12 @@ class CheckedRun:
     layout: LayoutRecord
     inputs: InputRecord
     """Like `layout`, a record that the run stores for its next resume to compare with."""
+    origins: Origins | None = None
     stretch: Stretch | None = None
     """The stretch that a resume begins, if it changes the settings or the rules."""
+    progress: Progress = field(default_factory=Progress)
+    fork: ForkFiles | None = None
+    """The files that a fork inherits. Its directory does not exist yet, so `resumed` is that of its parent."""
 
 
 def check_run(
@@ -54,7 +68,12 @@ def check_run(
     *,
     with_pilot: bool = False,
 ) -> CheckedRun:
-    """Resolve a run for the detected hardware, and check it. See `resolve` for the arguments."""
+    """Resolve a run for the detected hardware, and check it. `resume` may also name a checkpoint to fork from.
+
+    See `resolve` for the other arguments.
+    """
+    if resume is not None and (parent := run_of_checkpoint(resume)):
+        return _check_fork(source, overrides, parent, resume)
     with_pilot = with_pilot or purpose == "train"
     with gc_reduced():  # The checks import PyTorch and transformers.
         run = resolve(source, overrides, resume=resume, with_learner=purpose != "evaluate", with_pilot=with_pilot)
@@ -66,7 +85,7 @@ def check_run(
     inputs = InputRecord(models, label_hashes(checked))
     stretch = None
     if run.resumed:
-        stretch = new_stretch(run.resumed, run.config, checked.prompts_hash)
+        stretch = new_stretch(run.resumed, run.config, checked.prompts_hash, has_other_data=run.has_other_data)
         notes += resume_notes(run.resumed, run.config, checked.prompts_hash, stretch)
         notes += held_out_notes(run.resumed, run.config, checked)
         checked = replace(checked, notes=(*checked.notes, *label_notes(run.resumed, inputs.labels)))
@@ -74,4 +93,36 @@ def check_run(
         check_copy_to(run.config, new_run=run.resumed is None)
         run = replace(run, config=with_split_ids(run.config))
     assert run.machine is not None and run.layout is not None, "The checks refuse a run whose machine is unknown."
-    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs, stretch)
+    started = CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs)
+    return replace(started, origins=run.origins, stretch=stretch, progress=run.progress)
+
+
+def _check_fork(
+    source: str | Path | RunConfig | None, overrides: Sequence[str], parent: Path, checkpoint: str | Path
+) -> CheckedRun:
+    """Check a fork as the resume of a temporary directory, so that a refusal leaves nothing behind."""
+    directory = fork_directory(parent, checkpoint, overrides)
+    files = plan_fork(parent, checkpoint, overrides)
+    if (home := run_of_config(source)) and home.samefile(parent):
+        source = None
+    others = [word for word in overrides if word.partition("=")[0].strip() != "run.dir"]
+    with files.trial(Path(directory).absolute()) as trial:
+        try:
+            run = check_run(source, others, trial)
+        except QuorumError as error:
+            _rename_in(error, str(trial), str(parent))
+            raise
+        if run.stretch is not None and run.stretch.has_other_data:
+            questions = tuple(sorted(held_out_questions(last_config(trial), trial)))
+            files.record = replace(files.record, first_group_id=files.state.next_group_id, held_out_questions=questions)
+    notes = [files.record.describe(str(parent)), *(note.replace(str(trial), directory) for note in run.resume_notes)]
+    config = changed(run.config, {"run.dir": directory})
+    return replace(run, config=config, resumed=parent, resume_notes=notes, fork=files)
+
+
+def _rename_in(error: QuorumError, old: str, new: str) -> None:
+    """Replace a path in the message of `error`."""
+    if isinstance(error, ConfigError):
+        error.problems = tuple(problem.replace(old, new) for problem in error.problems)
+    else:
+        error.args = (str(error).replace(old, new),)

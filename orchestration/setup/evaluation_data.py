@@ -68,7 +68,7 @@ def without_evaluated_questions(config: RunConfig) -> RunConfig:
     is_one_divided_set = len(train) == len(evaluated) == len(held_out_parts(config, train[0])) == 1
     if config.run.mode == "train_only" or not evaluated or is_one_divided_set:
         return config
-    suffixes = [config.data.prompt_suffix, *(source.prompt_suffix or "" for source in (*train, *evaluated))]
+    suffixes = prompt_suffixes(config)
     try:
         asked = [set(own.values()) for own in question_hashes(evaluated, suffixes)]
         questions = question_hashes(train, suffixes)
@@ -84,6 +84,12 @@ def without_evaluated_questions(config: RunConfig) -> RunConfig:
         prompts = replace(source.held_out, excluded_ids=excluded)
         config = changed(config, {f"data.train.{index}": source.with_held_out(prompts)})
     return config
+
+
+def prompt_suffixes(config: RunConfig) -> list[str]:
+    """Return every suffix that the run appends to a question."""
+    sources = (*config.data.train, *config.evaluation.data)
+    return [config.data.prompt_suffix, *(source.prompt_suffix or "" for source in sources)]
 
 
 def _is_test_time_set(source: DataSource, questions: set[str], trained: set[str]) -> bool:

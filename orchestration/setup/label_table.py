@@ -14,12 +14,32 @@ from quorum.data.ground_truth.references import read_label_rows
 from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.stored_questions import parsed_prompts
+from quorum.errors import DataError
 from quorum.migration import earlier_question_hash, is_earlier_question_hash
 from quorum.types import Role
+from quorum.utils.terminal import shell_quote
 
+from ..records.run_config import stored_config
 from ..records.run_reader import RunReader
 
 _LOG = logging.getLogger(__name__)
+UNFINISHED_FILE = "unfinished_label.json"
+"""The file that lies beside a table until `quorum label` has finished it."""
+
+
+def refuse_unfinished(path: str) -> None:
+    """Raise DataError if `quorum label` has not finished the table at `path`."""
+    folder = Path(path).parent
+    if Path(path).name != "labels.parquet" or not (folder / UNFINISHED_FILE).exists():
+        return
+    config = stored_config(folder)
+    options = ["--n", str(config.rollout.completions_per_prompt), "--temperature", str(config.rollout.temperature)]
+    words = ["quorum", "label", config.model.path, config.data.train[0].path, *options, "--out", str(folder)]
+    raise DataError(
+        f"The label table {path} is unfinished, so some prompts have no label. Finish it with "
+        f"`{' '.join(map(shell_quote, words))}`, and add the preset and overrides of the first command. To train on "
+        f"the partial table, delete {folder / UNFINISHED_FILE}."
+    )
 
 
 def match_rows(path: str, prompts: PromptSet, config: RunConfig) -> dict[str, str]:
@@ -29,8 +49,9 @@ def match_rows(path: str, prompts: PromptSet, config: RunConfig) -> dict[str, st
     prompt keeps the row with its ID, provided that all such texts overlap.
 
     Raises:
-        DataError: The table cannot be read.
+        DataError: The table cannot be read, or is unfinished.
     """
+    refuse_unfinished(path)
     table_ids = {row["prompt_id"] for row in read_label_rows(path)}
     ids = list(prompts.column("prompt_id"))
     same_ids = [one for one in ids if one in table_ids]

@@ -22,7 +22,7 @@ from quorum.errors import ConfigError, DataError
 from quorum.types import Prompt
 from quorum.voting.sources import GroundTruthOptions, TableOptions, make_source
 
-from .label_table import match_rows
+from .label_table import match_rows, refuse_unfinished
 
 
 def needs_pairs(config: RunConfig) -> bool:
@@ -61,9 +61,10 @@ def check_pairs(config: RunConfig) -> None:
 
 
 def check_label_table(labels: Plugin) -> None:
-    """Raise `DataError` if the label source is a table that cannot be read."""
+    """Raise `DataError` if the label source is a table that is unfinished or cannot be read."""
     _, options = make_source(labels)
     if isinstance(options, TableOptions):
+        refuse_unfinished(options.path)
         load_label_table(options.path, options.min_agreement)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from quorum.utils.terminal import counted, escape_control_characters
 
 from ..planning.disk import disk_lines
 from .checks.reward_trial import trial_notes
+from .choosers.draft import Progress
 from .data_summary import data_lines
 from .evaluation_passes import evaluated_prompts
 from .preflight import Preflight
@@ -30,11 +32,9 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     prompts, k = config.rollout.prompts_per_step, config.rollout.completions_per_prompt
     most = prompts * k * config.rollout.max_completion_tokens
     yield f"per step         {prompts} prompts x {k} = {prompts * k:,} completions, at most {most:,} tokens"
-    steps, num_prompts = config.run.num_steps, len(checked.train.prompts)
-    times = steps * prompts / max(1, num_prompts)
-    often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
-    passes = "1 pass" if often == "1" else f"{often} passes"
-    yield f"total            {counted(steps, 'step')}, or {passes} over the data"
+    if not config.run.is_open_ended:
+        steps = config.run.num_steps
+        yield f"total            {counted(steps, 'step')}, or {_passes(steps * prompts, checked)} over the data"
     if config.learner.max_update_kl is not None and config.run.mode != "rollout_only":
         yield (
             f"learning rate    {config.learner.learning_rate:g} is an upper limit. The rate starts at a quarter of it, "
@@ -42,7 +42,7 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
         )
 
 
-def summary_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
+def summary_lines(config: RunConfig, checked: Preflight, progress: Progress | None = None) -> Iterator[str]:
     """Yield the few facts that both a run and its dry run show: the model, the data, the reward and the batch."""
     rollout, terms = config.rollout, config.voting.rewards
     lora = f", with LoRA of rank {config.learner.lora.rank}" if config.learner.lora.rank else ""
@@ -56,14 +56,39 @@ def summary_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     if terms:
         yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms)}"
     learner = config.learner
+    steps = counted(config.run.num_steps, "step")
     updates = counted(config.run.num_steps * learner.updates_per_step, "update")
+    if config.run.is_open_ended:
+        steps, updates = "steps", f"each with {counted(learner.updates_per_step, 'update')}"
     rate = f"learning rate {learner.learning_rate:g}"
     if learner.max_update_kl is not None:
         rate = f"a learning rate of at most {learner.learning_rate:g}"
     yield (
-        f"training         {counted(config.run.num_steps, 'step')} of {rollout.prompts_per_step} prompts x "
+        f"training         {steps} of {rollout.prompts_per_step} prompts x "
         f"{rollout.completions_per_prompt} completions, {updates} at {rate}"
     )
+    yield f"length           {_describe_length(config, checked, progress or Progress())}"
+
+
+def _describe_length(config: RunConfig, checked: Preflight, progress: Progress) -> str:
+    """Say what share of its training prompts the run will see, and give its time limit."""
+    section, per_step = config.run, config.rollout.prompts_per_step
+    num_prompts = max(1, len(checked.train.prompts))
+    if section.is_open_ended:
+        steps = counted(math.ceil(num_prompts / per_step), "step")
+        return f"{section.max_hours:g} hours; one pass over the {num_prompts:,} training prompts takes {steps}"
+    num_used = progress.num_prompts + (section.num_steps - progress.num_steps) * per_step
+    num_seen = checked.train.order(config.run.seed, shuffle=False).num_distinct(num_used)
+    share = f"{num_seen:,} of the {num_prompts:,} training prompts ({num_seen * 100 // num_prompts}%)"
+    passes = f", in {_passes(num_used, checked)}" if num_used >= num_prompts else ""
+    limit = "" if section.max_hours is None else f", unless it reaches its limit of {section.max_hours:g} hours"
+    return f"the run sees {share}{passes}{limit}"
+
+
+def _passes(num_used: int, checked: Preflight) -> str:
+    times = num_used / max(1, len(checked.train.prompts))
+    often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
+    return "1 pass" if often == "1" else f"{often} passes"
 
 
 def note_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:

@@ -13,6 +13,7 @@ from typing import Any, Literal, ParamSpec, TypeVar
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.configs.setting_names import default_of
 from quorum.data.ground_truth.fallback_answers import with_fallback_answers
 from quorum.data.ground_truth.references import Dispenser
 from quorum.data.model_files import ModelFacts, check_model_dir, load_tokenizer
@@ -184,7 +185,7 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_sources, run, mode, purpose) or [])
     notes += _check_learner(run, None if mode == "rollout_only" else model, plan, problems)
     if with_learner and model is not None:
-        notes += attempt(check_disk_space, config, model, num_evaluated) or []
+        notes += attempt(check_disk_space, _of_known_length(config), model, num_evaluated) or []
     memory: list[str] = []
     if plan is not None and model is not None:
         longest = train.longest or (evaluation.longest if evaluation else 0) or config.data.max_prompt_tokens
@@ -226,6 +227,14 @@ def _check_settings_and_machine(
     problems.attempt(_check_engine, config, plan)
     problems.attempt(check_sampling, config, syncs_weights=mode == "train" and purpose != "simulate")
     return plan
+
+
+def _of_known_length(config: RunConfig) -> RunConfig:
+    """Give a run that only its time limit ends the default number of further steps, for the estimate of its files."""
+    if not config.run.is_open_ended:
+        return config
+    num_steps = max(checkpoint_steps(config.run_path), default=0) + default_of("run.num_steps")
+    return changed(config, {"run.num_steps": num_steps})
 
 
 def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None, num_evaluated: int) -> list[str]:

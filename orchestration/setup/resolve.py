@@ -6,25 +6,30 @@ The choices never depend on timing, so the same hardware, model and data always 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from quorum.configs.choices import Choice, latest_choices, with_choices
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.configs.trust import run_of_config
 from quorum.errors import ConfigError, QuorumError, ResourceError
 from quorum.utils.ray_job import refuse_run_dir_in_upload
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ..config_loader import load_run_config
-from ..records.layout_record import LayoutRecord
-from ..records.run_config import stored_config
+from ..records.checkpoint import latest_checkpoint
+from ..records.fork_record import first_group_id
+from ..records.layout_record import RESIZABLE, LayoutRecord
+from ..records.origins import Origins
 from .choosers.disk import choose_kept_checkpoints
-from .choosers.draft import Draft
+from .choosers.draft import Draft, Progress
 from .choosers.evaluation_schedule import choose_evaluation_schedule, choose_evaluation_size
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
 from .choosers.holdout import with_holdout
 from .choosers.host import choose_kl_sample_limit, choose_sync_buckets, choose_voting_workers
+from .choosers.length import choose_length, choose_open_end, choose_steps_of_epochs
 from .choosers.memory import (
     choose_cpu_cache,
     choose_for_unknown_gpus,
@@ -32,7 +37,7 @@ from .choosers.memory import (
     choose_larger_cpu_cache,
     choose_memory_settings,
 )
-from .choosers.selection import choose_selection, other_signal_choices
+from .choosers.selection import choose_selection
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_thinking_limit, choose_token_limits, choose_upper_limit
 from .choosers.training import (
@@ -44,11 +49,14 @@ from .choosers.training import (
     choose_small_batch,
 )
 from .choosers.updates import choose_intervals, choose_updates
-from .evaluation_data import with_evaluated_splits, with_replaced_files, without_evaluated_questions
+from .evaluation_data import with_evaluated_splits, without_evaluated_questions
 from .machine import Machine, detect_machine
-from .resume.config import job_choices, resumed_config
-from .resume.layout import ResumedLayout, new_layout_record
+from .resume.choose_again import as_given, choose_again, held_in_new_run, held_in_resume
+from .resume.config import job_choices, resumed_changes
+from .resume.layout import ResumedLayout, layout_record
 from .resume.prompt_limit import prompt_limit_choices
+from .resume.repeated_run import kept_choices, repeated_changes
+from .resume.user_changes import UserChanges, new_origins
 
 Chooser = Callable[[Draft], None]
 CHOOSERS: tuple[Chooser, ...] = (
@@ -64,7 +72,9 @@ CHOOSERS: tuple[Chooser, ...] = (
     choose_cpu_cache,
     choose_memory_settings,
     choose_small_batch,
+    choose_steps_of_epochs,
     choose_updates,
+    choose_length,
     choose_intervals,
     choose_larger_cpu_cache,
     choose_learning_rate,
@@ -79,6 +89,7 @@ CHOOSERS: tuple[Chooser, ...] = (
     choose_sync_buckets,
     choose_kl_sample_limit,
     choose_kept_checkpoints,
+    choose_open_end,
 )
 """The choosers of a new run. Each sees the earlier choices."""
 RESIZE_CHOOSERS: tuple[Chooser, ...] = (
@@ -113,6 +124,11 @@ class ResolvedRun:
     """The record that lets a resume notice other GPUs. None if the machine is unknown."""
     has_read_prompts: bool = True
     """Whether the prompts could be rendered. If not, the choices assume a model that does not think."""
+    origins: Origins | None = None
+    """The record of who has set each setting."""
+    progress: Progress = field(default_factory=Progress)
+    has_other_data: bool = False
+    """Whether the run is a fork that takes other training prompts."""
 
     def require_complete(self) -> None:
         if self.error is not None:
@@ -135,64 +151,95 @@ def resolve(
         source: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
         overrides: settings in the form `section.field=value`.
         machine: the hardware to resolve the run for. With None, the hardware at `cluster.address` is detected.
-        resume: the name, directory or URL of the run to resume. It keeps its choices, except a layout for other GPUs.
+        resume: the name, directory or URL of the run to resume. It keeps its choices, except those that follow from
+            a changed setting or from other GPUs.
         with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
         keep_placement: True to change the split of the GPUs and the tensor parallel size only if memory requires it.
         with_pilot: True for a training run, whose pilot can lower the completion limit. It starts from an upper limit.
     """
     if resume is not None:
-        given, path = resumed_config(source, overrides, resume)
-    elif source is None and not overrides:
+        return _resolve_resume(resumed_changes(source, overrides, resume), machine)
+    if source is None and not overrides:
         raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
+    changes = None
+    if isinstance(source, RunConfig) and not with_learner:  # An evaluation adapts its loaded configuration.
+        given, origins = source, new_origins(source, None)
+    elif with_learner and (home := run_of_config(source)):
+        changes = repeated_changes(home, overrides)
+        given, origins = changes.config, changes.origins
     else:
-        path = None
-        if isinstance(source, RunConfig) and not with_learner:  # An evaluation adapts its loaded configuration.
-            given = source
-        else:
-            given = load_run_config(source, overrides)
-        if machine is None or not machine.described:  # A plan creates no directory and calls no function.
-            refuse_run_dir_in_upload(given.run_path)
-            given = with_answer_parameters(with_absolute_function_paths(given))
-        if with_learner:
-            given = _with_evaluation_data(given, source, overrides, is_planned=bool(machine and machine.described))
-    choices = prompt_limit_choices(given, path) if path else job_choices(given)
-    if with_learner and (home := path or run_of_config(source)):
-        choices += other_signal_choices(given, home, overrides)
-    config = with_choices(given, choices)
+        given = load_run_config(source, overrides)
+        origins = new_origins(given, source)
+    is_planned = bool(machine and machine.described)
+    if not is_planned:  # A plan creates no directory and calls no function.
+        refuse_run_dir_in_upload(given.run_path)
+        given = with_answer_parameters(with_absolute_function_paths(given))
+    if with_learner:  # Decide which prompts the run evaluates, and keep them out of training.
+        given = without_evaluated_questions(with_holdout(with_evaluated_splits(given), assumes_data=is_planned))
+    choices = job_choices(given)
+    try:
+        machine = machine or detect_machine(with_choices(given, choices))
+    except ResourceError as error:
+        return ResolvedRun(with_choices(given, choices), None, choices, None, error)
+    new_draft = partial(
+        Draft, machine=machine, with_learner=with_learner, keep_placement=keep_placement, with_pilot=with_pilot
+    )
+    if changes is not None:
+        changes = replace(changes, config=given)
+        again = choose_again(changes, held_in_new_run(changes), partial(_choices_for, new_draft))
+        choices += [*kept_choices(changes), *again]
+    draft = new_draft(with_choices(given, choices))
+    failure = _choose(draft, CHOOSERS)
+    choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
+    choices = latest_choices(choices)
+    layout = layout_record(given, machine, origins.own or ())
+    run = ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit, layout)
+    return run if failure else replace(run, has_read_prompts=draft.survey.num_prompts > 0, origins=origins)
+
+
+def _resolve_resume(changes: UserChanges, machine: Machine | None) -> ResolvedRun:
+    """Resolve a resumed run. It keeps each choice that follows neither from a changed setting nor from other GPUs."""
+    path = changes.path
+    choices = [] if changes.has_other_data else prompt_limit_choices(changes.config, path)
+    config = with_choices(changes.config, choices)
     try:
         machine = machine or detect_machine(config)
     except ResourceError as error:
         return ResolvedRun(config, None, choices, path, error)
-    if path is not None:
-        resumed = _resolve_resume(ResumedLayout(config, path, overrides, machine))
-        return replace(resumed, choices=[*choices, *resumed.choices])
-    draft = Draft(config, machine, with_learner=with_learner, keep_placement=keep_placement, with_pilot=with_pilot)
-    failure = _choose(draft, CHOOSERS)
-    choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
-    layout = new_layout_record(given, machine)
-    run = ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit, layout)
-    return run if failure else replace(run, has_read_prompts=draft.survey.num_prompts > 0)
+    held = held_in_resume(changes)
+    # The layout's choosers reject every candidate that has a conflict, so the implied settings come first.
+    implied = {
+        name: value for values, _ in as_given(changes, held).implied_settings() for name, value in values.items()
+    }
+    layout = ResumedLayout(changes, changed(config, implied), machine)
+    failure = None
+    if layout.has_other_gpus():
+        draft = Draft(layout.reopened(), machine)
+        failure = _choose(draft, RESIZE_CHOOSERS)
+        choices += layout.changes(draft)
+        held |= RESIZABLE
+    config = with_choices(config, choices)
+    changes = replace(changes, last=with_choices(changes.last, choices), config=config)
+    progress = _progress(changes)
+    new_draft = partial(Draft, machine=machine, progress=progress)
+    again = choose_again(changes, held, partial(_choices_for, new_draft))
+    choices += [choice for choice in again if not choice.holds_in(config)]
+    run = ResolvedRun(with_choices(config, choices), machine, choices, path, failure, layout=layout.record)
+    return replace(run, origins=changes.origins, progress=progress, has_other_data=changes.has_other_data)
 
 
-def _with_evaluation_data(
-    config: RunConfig, source: str | Path | RunConfig | None, overrides: Sequence[str], *, is_planned: bool
-) -> RunConfig:
-    """Decide which prompts a new run evaluates, and keep them out of training. A plan may lack the data."""
-    if home := run_of_config(source):
-        config = with_replaced_files(config, stored_config(home), overrides)
-    config = with_holdout(with_evaluated_splits(config), assumes_data=is_planned)
-    return without_evaluated_questions(config)
+def _progress(changes: UserChanges) -> Progress:
+    if (found := latest_checkpoint(changes.path)) is None:
+        return Progress()
+    _, state = found
+    num_prompts = 0 if changes.has_other_data else state.next_group_id - first_group_id(changes.path)
+    return Progress(state.step, num_prompts)
 
 
-def _resolve_resume(layout: ResumedLayout) -> ResolvedRun:
-    """Resolve a resumed run. Its automatic layout is chosen again only if its GPUs have changed."""
-    given, machine = layout.config, layout.machine
-    if not layout.has_other_gpus():
-        return ResolvedRun(given, machine, resumed=layout.path, layout=layout.record)
-    draft = Draft(layout.reopened(), machine)
-    failure = _choose(draft, RESIZE_CHOOSERS)
-    choices = layout.changes(draft)
-    return ResolvedRun(with_choices(given, choices), machine, choices, layout.path, failure, layout=layout.record)
+def _choices_for(new_draft: Callable[[RunConfig], Draft], config: RunConfig) -> list[Choice] | None:
+    """Return the choices of a new run with `config`, or None after an error. The checks report that error."""
+    draft = new_draft(config)
+    return None if _choose(draft, CHOOSERS) else draft.choices
 
 
 def _choose(draft: Draft, choosers: Iterable[Chooser]) -> QuorumError | ImportError | None:

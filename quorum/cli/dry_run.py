@@ -57,7 +57,7 @@ def _print_section(title: str, entries: Iterable[str]) -> None:
 
 def _summary_lines(run: CheckedRun, verdict: str, overrides: Sequence[str]) -> Iterator[str]:
     """Yield the summary of a dry run. `overrides` holds the settings that the user typed."""
-    yield from summary_lines(run.config, run.checked)
+    yield from summary_lines(run.config, run.checked, run.progress)
     yield f"verdict          {verdict}"
     if overrides:
         yield f"your overrides   {' '.join(' '.join(overrides).split())}"

@@ -73,7 +73,7 @@ def submit(
         bool,
         typer.Option(
             "--resume",
-            help="Continue the run in run.dir or run.copy_to if it exists, using its stored configuration.",
+            help="Continue the run in run.dir or run.copy_to if it exists, with the overrides and any edits of CONFIG.",
         ),
     ] = False,
     env: Env = None,

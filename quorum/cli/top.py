@@ -149,7 +149,7 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     values.pop(LAG, None)  # The current lag replaces that of the last step.
     values |= lag_metrics(path) if config.run.copy_to else {}
     done = 0 if step is None else step + 1
-    head = f"{state}  step {done}/{config.run.num_steps}  restarts {info.restarts}  {info.message}"
+    head = f"{state}  step {done}/{config.run.step_limit}  restarts {info.restarts}  {info.message}"
     parts: list[RenderableType] = [Text(escape_control_characters(head.rstrip()), style="bold")]
     if phase := (state == "running" and read_progress(path).text) or status.get("phase"):
         parts.append(Text(escape_control_characters(f"current phase: {phase}")))

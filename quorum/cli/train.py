@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from operator import attrgetter
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -38,7 +39,7 @@ def train(
             "--resume",
             metavar="RUN",
             help="Resume a run, given as a path, a name under runs/ or the URL of its copy (run.copy_to). Overrides "
-            "may follow.",
+            "may follow. RUN/checkpoints/step-N with run.dir=NEW forks a new run from that checkpoint.",
         ),
     ] = None,
     dry_run: Annotated[
@@ -101,7 +102,8 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         StorageError: The upload is still incomplete.
     """
     from quorum.orchestration.records.copy_lag import PENDING_FILE
-    from quorum.orchestration.records.run_config import stored_config
+    from quorum.orchestration.records.fork_record import run_of_checkpoint
+    from quorum.orchestration.records.run_config import last_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
     from quorum.orchestration.records.store import is_url
     from quorum.orchestration.setup.resume.config import resumed_config
@@ -109,13 +111,14 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     from ..api import finished_result
 
     began = time.monotonic()
-    if is_url(resume):
+    if is_url(resume) or run_of_checkpoint(resume):
         return None
     path = resolve_run(resume)
     if not (path / PENDING_FILE).exists() or read_info(path).state != "done":
         return None
     resolved, _ = resumed_config(config, overrides, resume)
-    if not resolved.run.copy_to or resolved.run.num_steps != stored_config(path).run.num_steps:
+    length = attrgetter("num_steps", "num_epochs", "max_hours")
+    if not resolved.run.copy_to or length(resolved.run) != length(last_config(path).run):
         return None
     return finished_result(resolved, path, began)
 
@@ -135,12 +138,13 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
     """
     if not is_ray_job():
         return []
+    from quorum.orchestration.records.fork_record import run_of_checkpoint
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
     from quorum.orchestration.records.store import is_url
 
     if not is_url(resume):
-        path = resolve_run(resume)
+        path = run_of_checkpoint(resume) or resolve_run(resume)
         refuse_run_dir_in_upload(path)
         was_set = any(word.partition("=")[0].strip() == "cluster.address" for word in read_info(path).overrides)
         if was_set or stored_config(path).cluster.address != "local":

@@ -18,6 +18,7 @@ from quorum.configs.dictionaries import Overrides, Setting, Source, as_override,
 from quorum.configs.load import given_value, own_source_options
 from quorum.configs.saved_functions import INPUTS_FOLDER
 from quorum.configs.schema import RunConfig
+from quorum.orchestration.records.fork_record import run_of_checkpoint
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_vacant, resolve_run
 from quorum.orchestration.records.store import is_url
@@ -115,6 +116,8 @@ class _Run:
         """The run directory, which may not exist yet."""
         if self.resume is None:
             named = given_value(self._source, self._overrides, "run.dir")
+        elif run_of_checkpoint(self.resume):
+            named = given_value(None, self._overrides, "run.dir")
         elif is_url(str(self.resume)):
             named = given_value(None, self._overrides, "run.dir") or f"runs/{PurePosixPath(self.resume).name}"
         else:

@@ -141,7 +141,8 @@ def _open_directory(config: RunConfig, can_continue: bool) -> tuple[CheckedRun, 
     """Check the configuration, and create its directory or lock the unfinished one."""
     path = config.run_path
     if can_continue and (path / unfinished.FILE_NAME).is_file():
-        # The checks and choices are those of a first start, which needs a vacant directory.
+        config = unfinished.with_stored_settings(config, path)
+        # The checks are those of a first start, which needs a vacant directory.
         run = check_run(changed(config, {"run.dir": str(path / "vacant")}), purpose="evaluate")
         run = replace(run, config=changed(run.config, {"run.dir": config.run.dir}))
         unfinished.require_same_request(path, run)

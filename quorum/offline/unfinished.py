@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from dataclasses import asdict
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.identity import config_identity
+from quorum.configs.identity import config_identity, is_operational
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed, given_settings
+from quorum.configs.setting_names import all_settings
 from quorum.orchestration.records.code_record import code_hashes
+from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.setup.checked_run import CheckedRun
+from quorum.orchestration.setup.label_table import UNFINISHED_FILE
 
 from ..errors import ConfigError, DataError
 from ..migration import RULES
 from ..utils.storage import write_atomic
 
-FILE_NAME = "unfinished_label.json"
+FILE_NAME = UNFINISHED_FILE
+
+
+def with_stored_settings(config: RunConfig, path: Path) -> RunConfig:
+    """Give each unset setting that decides the labels the value with which the unfinished directory `path` began."""
+    stored = stored_config(path)
+    unset = all_settings() - given_settings(config)
+    return changed(config, {name: attrgetter(name)(stored) for name in unset if not is_operational(name)})
 
 
 def write_request(path: Path, run: CheckedRun) -> None:
@@ -33,18 +45,16 @@ def require_same_request(path: Path, run: CheckedRun) -> None:
     request = _request(run)
     if names := sorted(name for name in stored | request if stored.get(name) != request.get(name)):
         raise ConfigError(
-            f"{path} holds unfinished labels that differ in {', '.join(names)}. Repeat the first command to continue "
-            "them, or choose another --out."
+            f"{path} holds unfinished labels that differ in {', '.join(names)}. To continue them, restore these inputs "
+            "or settings. Otherwise, choose another --out."
         )
 
 
 def _request(run: CheckedRun) -> dict[str, Any]:
     """Return everything that decides the completions and their votes, as JSON values."""
     assert run.checked.evaluation is not None
-    prompts = hashlib.sha256()
-    for prompt in run.checked.evaluation.prompts:
-        prompts.update(prompt.prompt_id.encode() + prompt.token_ids.tobytes())
-    inputs = {"the prompts": prompts.hexdigest(), "the model": asdict(run.inputs)["models"], "Quorum's rules": RULES}
+    prompts = run.checked.evaluation.content_hash()
+    inputs = {"the prompts": prompts, "the model": asdict(run.inputs)["models"], "Quorum's rules": RULES}
     code = {f"the {title}": hashes for title, hashes in code_hashes(run.config).items()}
     request: dict[str, Any] = json.loads(json.dumps(config_identity(run.config) | inputs | code))
     return request

@@ -13,6 +13,7 @@ from quorum.voting.resolve import StepContext, add_past_votes, uses_past_votes
 
 from ...monitoring.trace import Tracer
 from ...records.checkpoint import LoopState
+from ...records.fork_record import first_group_id
 from ...records.jsonl import Ledger, LedgerRow
 from ...records.label_history import LabelHistory, Visit
 from ...records.log_client import RecoveredGroup, WriteAheadLog
@@ -63,7 +64,10 @@ class Batches:
         available = with_stored_groups(checked.source, recovered, branch)
         is_shuffled = config.data.shuffle and checked.source is None  # Stored groups keep their order.
         order = checked.train.order(config.run.seed, is_shuffled, in_pairs=needs_pairs(config))
-        self.scheduler = PromptScheduler(config, self.rollout, order, weights, branch, buffer, available, run.teacher)
+        first = first_group_id(run.run_dir.path)
+        self.scheduler = PromptScheduler(
+            config, self.rollout, order, weights, branch, buffer, available, run.teacher, first
+        )
 
     def generate_and_score(self, step: int, clock: StepClock) -> StepVote:
         """Generate the completions of one training step, vote on them and compute their rewards.

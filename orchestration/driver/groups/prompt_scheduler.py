@@ -41,6 +41,8 @@ class PromptScheduler:
     They come from before a restart, or from another run in `train_only` mode. None marks a prompt that was dropped.
     """
     teacher: Teacher | None = None
+    first_group_id: int = 0
+    """The group that gets the first prompt of `order`. It is above 0 in a fork that has taken other prompts."""
     # A voting error that occurred during a learner update. The next `next_groups` call raises it.
     _failure: VotingError | None = None
 
@@ -126,7 +128,8 @@ class PromptScheduler:
         """
         group = self.buffer.admit(self.branch, step)
         key = group.key
-        prompt = self.order.prompt_at(key.group_id)
+        position = key.group_id - self.first_group_id
+        prompt = self.order.prompt_at(position if position >= 0 else key.group_id)  # A rollback can precede the fork.
         own = self.rollout.request(key, prompt, train_sampling(self.config), self.weights.version)
         if self.config.rollout.stop_decided:
             vote_only = vote_only_indices(key.group_id, own.sampling.num_completions, self.config.voting.train)

@@ -9,8 +9,9 @@ from pathlib import Path
 
 from quorum.errors import StorageError
 
-from ...monitoring.account import FILE, OTHER, START, read_account
+from ...monitoring.account import OTHER, START, read_account
 from ...records.record_file import write_record
+from ...records.run_dir import ACCOUNT_FILE
 
 WRITE_SECONDS = 10.0
 """The least time between two writes during training, so that short steps do not wait for the disk."""
@@ -21,13 +22,18 @@ class Accountant:
 
     def __init__(self, run_path: Path, began: float, num_gpus: int) -> None:
         """Begin with the run's start at the monotonic time `began`."""
-        self._path = run_path / FILE
+        self._path = run_path / ACCOUNT_FILE
         self._account = read_account(run_path)
         self._part = START
         self._charged_until = began
         self._written_at = began
         self.num_gpus = num_gpus
         """The number of GPUs that the run holds."""
+
+    @property
+    def total_seconds(self) -> float:
+        """The run's wall time up to now, including that of its earlier starts."""
+        return self._account.total_seconds + time.monotonic() - self._charged_until
 
     def switch(self, part: str) -> None:
         """Charge the time from now on to `part`."""

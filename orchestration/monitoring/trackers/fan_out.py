@@ -24,13 +24,14 @@ from quorum.migration import migrated_tracker
 from quorum.registry import Registry
 from quorum.utils.storage import write_atomic
 
-from ...records.jsonl import append_rows, rows_from
+from ...records.jsonl import Row, append_rows, is_evaluation, rows_from
 from ...records.run_dir import TRACKERS_FILE
 from ...records.run_reader import METRICS_FILE
 from ..metrics import check_names
 from ..source_metrics import split_source
+from .completions import read_completions
 from .registry import SINKS, active_sinks
-from .sink import Kept, MetricSink, SinkRun, StepFacts
+from .sink import CompletionSink, Kept, MetricSink, SinkRun, StepFacts
 from .tensorboard import TensorBoardOptions, TensorBoardSink
 
 _LOG = logging.getLogger(__name__)
@@ -84,9 +85,10 @@ class SinkThread:
     The thread waits in three places: in calls to the tracker, between retries, and while there are no new rows.
     """
 
-    def __init__(self, name: str, sink: MetricSink, table: Path, place: Place) -> None:
+    def __init__(self, name: str, sink: MetricSink, table: Path, place: Place, num_prompts: int = 0) -> None:
         self.name, self.messages, self.place = name, deque[str](), place
         self._sink, self._table = sink, table
+        self._num_prompts = num_prompts  # The value of `report.tracked_prompts`.
         # Per-sampler measurements that have not been sent yet, as (byte offset, measurements) pairs. The measurements
         # are sent once the tracker has received `metrics.jsonl` up to that offset.
         self._facts = deque[tuple[int, StepFacts]]()
@@ -171,6 +173,7 @@ class SinkThread:
             try:
                 if values:
                     self._sink.write(row["step"], values)
+                self._send_completions(row)
             except Exception as error:
                 self._failures[end] += 1
                 if pending_error is not None or self._failures[end] < TRIES_BEFORE_SKIP:
@@ -187,6 +190,13 @@ class SinkThread:
         self._send_facts()
         if pending_error is not None:
             raise pending_error
+
+    def _send_completions(self, row: Row) -> None:
+        """Send a few completions if `row` holds the metrics of an evaluation, and the user has asked for them."""
+        if not (self._num_prompts and is_evaluation(row) and isinstance(self._sink, CompletionSink)):
+            return
+        if completions := read_completions(self._table.parent, row, self._num_prompts):
+            self._sink.write_completions(row["step"], completions)
 
     def _send_facts(self) -> None:
         """Send the queued per-sampler measurements of each step whose metrics the tracker has already received.
@@ -271,10 +281,11 @@ class MetricsWriter:
         # Remove a partially written last row, so that the trackers start at a row boundary.
         append_rows(self._path, ())
         size = _size(self._path)
+        num_prompts = config.report.tracked_prompts
         if config.report.tensorboard:
             own = SinkRun(self._run_dir / "tensorboard", run_id)  # The events go to RUN_DIR/tensorboard.
             sink = TensorBoardSink(own, TensorBoardOptions(log_dir=str(self._run_dir)))
-            self._sink_threads.append(SinkThread("tensorboard", sink, self._path, Place({}, size)))
+            self._sink_threads.append(SinkThread("tensorboard", sink, self._path, Place({}, size), num_prompts))
         run = SinkRun(
             self._run_dir, run_id, hide_secrets(config.model_dump(mode="json")) if config.report.sinks else {}
         )
@@ -284,7 +295,7 @@ class MetricsWriter:
             name = plugin.name if seen[plugin.name] == 1 else f"{plugin.name} {seen[plugin.name]}"
             entry, place = registry[plugin.name], _parse_progress(self._places.get(name), size)
             sink = entry.target(replace(run, kept=place.kept), entry.options.model_validate(plugin.options))
-            self._sink_threads.append(SinkThread(name, sink, self._path, place))
+            self._sink_threads.append(SinkThread(name, sink, self._path, place, num_prompts))
 
     def log(self, step: int, branch: int, incarnation: int, values: Mapping[str, float | None]) -> None:
         """Append one row of metrics to `metrics.jsonl` and flush it to disk.

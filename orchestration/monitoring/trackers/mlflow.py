@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from quorum.registry import Options
 
+from .completions import TABLE_NAME, VotedCompletion
 from .sink import Kept, SinkRun, StepFacts
 
 MAX_PARAM_LENGTH = 500
@@ -105,6 +106,11 @@ class MlflowSink:
             _LAST_SENT[self._id] = step, values, int(time.time() * 1000)
         now = _LAST_SENT[self._id][2]
         self._client.log_batch(self._id, metrics=[Metric(name, value, now, step) for name, value in values.items()])
+
+    def write_completions(self, step: int, rows: Sequence[VotedCompletion]) -> None:
+        """Store one table per evaluation. `log_table` would need pandas, and would append a repeated evaluation."""
+        table = {"columns": list(VotedCompletion._fields), "data": list(map(list, rows))}
+        self._client.log_dict(self._id, table, f"{TABLE_NAME}/step-{step:06d}.json")
 
     def observe(self, facts: StepFacts) -> None:
         if facts.rates:

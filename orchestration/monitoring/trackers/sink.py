@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
+
+from .completions import VotedCompletion
 
 Kept = dict[str, str]
 """Data that an experiment tracker needs to continue a run after a resume, such as the run's ID on its server."""
@@ -94,4 +96,13 @@ class MetricSink(Protocol):
 
     def close(self, is_failed: bool) -> None:
         """Close the tracker when training ends or restarts. `is_failed` says whether an error was the cause."""
+        ...
+
+
+@runtime_checkable
+class CompletionSink(Protocol):
+    """An experiment tracker that can also show text."""
+
+    def write_completions(self, step: int, rows: Sequence[VotedCompletion]) -> None:
+        """Log a few completions of the evaluation after `step` steps. `report.tracked_prompts` turns this on."""
         ...

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import html
 import os
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from quorum.registry import Options
 
+from .completions import TABLE_NAME, VotedCompletion
 from .sink import Kept, SinkRun, StepFacts
 
 
@@ -59,6 +61,13 @@ class TensorBoardSink:
         points = [Summary.Value(tag=name, simple_value=value) for name, value in values.items()]
         self._write(Event(wall_time=time.time(), step=step, summary=Summary(value=points)))
 
+    def write_completions(self, step: int, rows: Sequence[VotedCompletion]) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event
+        from tensorboard.plugins.text.summary_v2 import text_pb
+
+        table = [VotedCompletion._fields, *([_verbatim(str(cell)) for cell in row] for row in rows)]
+        self._write(Event(wall_time=time.time(), step=step, summary=text_pb(TABLE_NAME, table)))
+
     def _write(self, event: Any) -> None:
         assert self._file is not None
         self._records.write(event.SerializeToString())
@@ -70,3 +79,8 @@ class TensorBoardSink:
     def close(self, is_failed: bool) -> None:
         if self._file is not None:
             self._file.close()
+
+
+def _verbatim(text: str) -> str:
+    """Keep TensorBoard, which reads text as Markdown, from dropping tags and backslashes."""
+    return f"<pre>{html.escape(text)}</pre>"

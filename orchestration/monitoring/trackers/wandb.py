@@ -10,11 +10,12 @@ import logging
 import os
 import secrets
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from quorum.registry import Options
 
+from .completions import TABLE_NAME, VotedCompletion
 from .sink import Kept, SinkRun, StepFacts
 
 _LOG = logging.getLogger(__name__)
@@ -135,6 +136,12 @@ class WandbSink:
                 self._wandb.define_metric(name, step_metric=STEP)
                 self._defined_names.add(name)
         self._wandb.log({STEP: step, **values})
+
+    def write_completions(self, step: int, rows: Sequence[VotedCompletion]) -> None:
+        import wandb
+
+        table = wandb.Table(columns=list(VotedCompletion._fields), data=list(map(list, rows)))
+        self._wandb.log({STEP: step, TABLE_NAME: table})
 
     def observe(self, facts: StepFacts) -> None:
         if facts.rates:

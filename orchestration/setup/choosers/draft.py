@@ -8,12 +8,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorum.configs.choices import Choice, ChoiceKind, choices_of, with_choices
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed, given_settings
+from quorum.configs.setting_names import as_unset
 from quorum.data.model_files import ModelFacts, check_model_dir
 
 from ...planning.capacity import MemoryLimit, gpu_limit, is_negligible, memory_limit
@@ -24,6 +25,13 @@ from ..prompt_survey import PromptSurvey, survey_prompts
 PROMPT, COMPLETION = "data.max_prompt_tokens", "rollout.max_completion_tokens"
 MAX_PROMPT_TOKENS = 8192
 """The highest automatic prompt limit. It keeps a few huge rows from deciding the memory of the whole run."""
+
+
+class Progress(NamedTuple):
+    """The steps that a resumed run has finished, and how many of its training prompts they have used."""
+
+    num_steps: int = 0
+    num_prompts: int = 0
 
 
 class Draft:
@@ -37,7 +45,11 @@ class Draft:
         with_learner: bool = True,
         keep_placement: bool = False,
         with_pilot: bool = False,
+        progress: Progress | None = None,
     ) -> None:
+        if given.run.num_epochs is not None:  # The epochs replace a number of steps, such as a preset's.
+            given = as_unset(given, "run.num_steps")
+        self.progress = progress or Progress()
         self.given = with_safe_mode(given)
         self.user_settings = given_settings(self.given)
         """The settings that a preset, a file, an override or safe mode has set. No chooser may change them."""

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterable
 
-from quorum.configs.aliases import canonical_name
-from quorum.configs.choices import Choice, choices_of
-from quorum.configs.load import override_values
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.registry import built_in_name
 
 from ...guard.guard import HEALTH
-from ...records.choice_files import logged_choices
 from ...records.export_evidence import MIN_HELD_OUT
 from ...records.jsonl import needs_reference
-from ...records.run_config import stored_config
 from ..self_reward import is_self_rewarded
 from .draft import Draft
 
@@ -80,26 +73,6 @@ def _choose_metric(draft: Draft, *, has_signs: bool) -> bool:
 
 def _may_select_by_answers(config: RunConfig) -> bool:
     return config.report.audit and "rollback" not in config.guard.actions
-
-
-def other_signal_choices(config: RunConfig, run_path: Path, overrides: Sequence[str]) -> list[Choice]:
-    """Withdraw the signs that Quorum chose for a stored run, if `config` replaces its self-reward with another signal.
-
-    `config` resumes the run in `run_path`, or starts from its config.yaml.
-    """
-    stored = stored_config(run_path).voting
-    is_same = (config.voting.labels, config.voting.rewards) == (stored.labels, stored.rewards)
-    if is_same or not config.selects_model or is_self_rewarded(config):
-        return []
-    values: dict[str, Any] = {"guard.detectors": _plugins(NEUTRAL_DETECTORS), "guard.on_alarm": ()}
-    if config.checkpoint.best_metric == "auto" and _may_select_by_answers(config):
-        values[METRIC] = ACCURACY
-    elif not needs_reference(config.checkpoint.best_metric):
-        values[EXPORT] = "last"
-    typed = set(map(canonical_name, override_values(overrides)))
-    automatic = {choice.setting for choice in logged_choices(run_path, config)} - typed
-    choices = choices_of(values, _WHY_ANSWERS)
-    return [choice for choice in choices if choice.setting in automatic and not choice.holds_in(config)]
 
 
 def _plugins(names: Iterable[str]) -> tuple[Plugin, ...]:

@@ -11,6 +11,7 @@ from ...planning.fit_suggestions import LORA_RATE
 from ...planning.layout import MAX_AUTO_GPUS, num_gpus
 from .draft import Draft
 from .hardware import SMALL_BATCH
+from .length import DECAY
 from .memory import overfills_caches
 
 PROMPTS = "rollout.prompts_per_step"
@@ -20,7 +21,10 @@ PROMPTS_PER_GPU = 2
 def choose_implied_settings(draft: Draft) -> None:
     for values, reason in draft.config.implied_settings():
         for choice in choices_of(values, reason):
-            draft.fix(choice)
+            if choice.setting == DECAY:  # `choose_length` replaces it once the number of updates is final.
+                draft.add([choice])
+            else:
+                draft.fix(choice)
 
 
 def choose_large_batch(draft: Draft) -> None:

@@ -57,7 +57,7 @@ def choose_updates(draft: Draft) -> None:
         if is_weighted and (_speedup(draft, values | RECOMPUTE, count) or 0) > 1:
             values |= draft.unset(RECOMPUTE)
         merged = changed(config, values)
-        if _watches_between(draft.given, merged.run.num_steps, config.run.num_steps):
+        if config.run.num_steps < count or _watches_between(draft.given, merged.run.num_steps, config.run.num_steps):
             continue
         repeats_prompts = 0 < draft.survey.num_prompts < merged.rollout.prompts_per_step
         if not repeats_prompts and (draft.limit is None or draft.limit.fits(merged)):

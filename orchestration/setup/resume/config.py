@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
 
@@ -13,10 +14,12 @@ from quorum.configs.choices import Choice, with_choices
 from quorum.configs.identity import bit_differences
 from quorum.configs.load import read_places, read_tree
 from quorum.configs.places import moved_paths
+from quorum.configs.run_sections import RunSection
 from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed, given_settings
+from quorum.configs.trust import run_of_config
 from quorum.errors import ConfigError
 from quorum.learner.checkpoint import read_manifest
 from quorum.migration import CHANGED_DEFAULTS
@@ -25,20 +28,25 @@ from quorum.utils.terminal import counted, shell_quote
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ...config_loader import registries
-from ...records.checkpoint import latest_checkpoint
+from ...monitoring.account import read_account
+from ...records.checkpoint import latest_checkpoint, latest_name
 from ...records.code_record import code_changes
+from ...records.fork_record import CHECKPOINT_PATH
 from ...records.remote_fetch import fetch_run
-from ...records.run_config import setting_changes, stored_config, with_moved_evaluation_data
+from ...records.run_config import last_config, setting_changes, stored_config, with_moved_evaluation_data
 from ...records.run_dir import original_of, read_info, resolve_run
 from ...records.store import is_url
 from ...records.stretches import Stretch
 from ..checks.model_checks import check_same_rope
 from ..choosers.hardware import HARDWARE_SETTINGS
 from ..evaluation_data import with_replaced_files, with_splits_of_run
+from .choose_again import as_given, held_in_resume
+from .fork_data import DATA_SETTINGS, may_take_other_data, names_other_data, with_other_data
 from .run_split import with_resumed_split
-from .same_data import check_same_prompts
+from .same_data import check_same_prompts, has_same_data
 from .steering import last_settings, refuse_fixed_changes, with_own_evaluation_limit
 from .stretch_text import describe_stretch
+from .user_changes import UserChanges, find_changes
 
 _LOG = logging.getLogger(__name__)
 
@@ -46,26 +54,54 @@ _LOG = logging.getLogger(__name__)
 def resumed_config(
     config: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path
 ) -> tuple[RunConfig, Path]:
-    """Return the configuration and the directory of a resumed run, and warn about code that has changed since."""
+    """Return the configuration and the directory of a resumed run, before any setting is chosen again."""
+    changes = resumed_changes(config, overrides, resume)
+    return changes.config, changes.path
+
+
+def resumed_changes(source: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path) -> UserChanges:
+    """Apply the user's changes to a resumed run, and warn about code that has changed since.
+
+    Raises:
+        ConfigError: The run cannot continue with the changes.
+    """
     if is_url(str(resume)):
+        if CHECKPOINT_PATH.fullmatch(str(resume)):
+            raise ConfigError(
+                f"Cannot fork from {resume}, because a fork needs the run's directory. Download the run's folder from "
+                "the store, and give the checkpoint's path in it."
+            )
         resume, overrides = fetch_run(str(resume), overrides)
     path = resolve_run(str(resume))
-    old = stored_config(path)
-    given = stored_config(path, overrides, registries(), source=config)
+    if (home := run_of_config(source)) and home.samefile(path):
+        source = None
+    given = stored_config(path, overrides, registries(), source=source, allows_conflicts=True)
     _refuse_another_place(path, given, overrides)
-    given = _without_store_of_original(path, given, old, overrides)
-    given = with_replaced_files(given, old, overrides)
-    new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
-    new = read_places(path).with_prompt_ids(new)
+    changes = find_changes(path, given, overrides, source)
+    old, words = changes.last, changes.words
+    new = _without_store_of_original(path, changes.config, old, overrides)
+    new = _with_values_of_run(with_replaced_files(new, old, words), old)
+    is_fork = may_take_other_data(path, new)
+    has_other_data = is_fork and names_other_data(old, new)
+    if not has_other_data:
+        new = read_places(path).with_prompt_ids(with_moved_evaluation_data(new, old, words))
     trained = last_settings(path, old)
-    refuse_fixed_changes(path, trained, new, overrides)
-    new = with_own_evaluation_limit(path, trained, new, overrides)
+    refuse_fixed_changes(path, trained, new, overrides, DATA_SETTINGS if has_other_data else ())
+    new = with_own_evaluation_limit(path, trained, new, words)
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = changed(new, {"run.dir": str(path)})
+    changes = replace(changes, config=new)
+    if problems := as_given(changes, held_in_resume(changes)).unfixable_problems():
+        raise ConfigError(problems)
     # Warn before the checks, which can fail because of the change. `resume_notes` repeats this for the run's log.
     for warning in code_changes(path, old, new, read_info(path).started_at):
         _LOG.warning(warning)
-    return with_resumed_split(new, old, path), path
+    if not has_other_data:
+        new = with_resumed_split(new, old, path)
+        has_other_data = is_fork and not has_same_data(path, new, old)
+    if has_other_data:
+        new = with_other_data(new, old, path, words)
+    return replace(changes, config=new, has_other_data=has_other_data)
 
 
 def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Choice] = ()) -> RunConfig:
@@ -78,6 +114,13 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
     Raises:
         ConfigError: The numbers of samplers and ranks contradict other settings.
     """
+    config = _with_values_of_run(config, run, choices)
+    if problems := config.unfixable_problems():
+        raise ConfigError(problems)
+    return config
+
+
+def _with_values_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Choice] = ()) -> RunConfig:
     names = [*HARDWARE_SETTINGS, *CHANGED_DEFAULTS, *(choice.setting for choice in choices)]
     if run.learner.gradient_checkpointing:
         names.append("learner.gradient_checkpointing")
@@ -86,10 +129,7 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
     for name in names:
         if name not in given:
             config = changed(config, {name: attrgetter(name)(run)})
-    config = with_splits_of_run(with_parts_of_run(config, run), run)
-    if problems := config.unfixable_problems():
-        raise ConfigError(problems)
-    return config
+    return with_splits_of_run(with_parts_of_run(config, run), run)
 
 
 def with_parts_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
@@ -111,9 +151,10 @@ def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]
     """Raise `ConfigError` if an override sets `run.dir` to a directory other than that of the resumed run."""
     is_named = any(word.partition("=")[0].strip() == "run.dir" for word in overrides)
     if is_named and given.run_path.resolve() != path.resolve():
+        name = latest_name(path) or "step-N"
         raise ConfigError(
             f"Cannot resume into run.dir={given.run.dir}, because a run continues in its own directory, {path}. To "
-            f"keep the original unchanged, copy it to {given.run.dir} and resume the copy."
+            f"fork the run, give one of its checkpoints: --resume {shell_quote(path / 'checkpoints' / name)}"
         )
 
 
@@ -141,10 +182,17 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch
         DataError: the training prompts differ from those that the run started with.
         ConfigError: the run is already finished, or its new context length would change the position encoding.
     """
-    check_same_prompts(path, new, prompts_hash)
+    if stretch is None or not stretch.has_other_data:
+        check_same_prompts(path, new, prompts_hash)
     found = latest_checkpoint(path)
-    notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
-    old = stored_config(path)
+    if has_used_its_hours(path, new):
+        hours = read_account(path).total_seconds / 3600
+        raise ConfigError(
+            f"Run {path} has taken {hours:.3g} hours and run.max_hours is {new.run.max_hours:g}, so there is no time "
+            "for another step. To continue, raise run.max_hours, which counts all starts together."
+        )
+    notes = _refuse_to_train_nothing(path, found[1].step, new.run) if found is not None else []
+    old = last_config(path)
     check_same_rope(old, new, "resume")
     if found is not None:
         _check_selection(old, new)
@@ -163,6 +211,14 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch
         notes.append(describe_stretch(stretch))
     notes += _describe_changes(path, old, new, stretch.changes if stretch else ())
     return [*notes, *code_changes(path, old, new, read_info(path).started_at)]
+
+
+def has_used_its_hours(path: Path, config: RunConfig) -> bool:
+    """Return whether the run in `path` is done, and the time limit in `config` leaves it no further step."""
+    info, limit = read_info(path), config.run.max_hours
+    if info.state != "done" or limit is None:
+        return False
+    return limit <= max(info.reached_hours, read_account(path).total_seconds / 3600)
 
 
 def _check_selection(old: RunConfig, new: RunConfig) -> None:
@@ -186,18 +242,20 @@ def _describe_changes(path: Path, old: RunConfig, new: RunConfig, steered: Colle
             yield f"This resume changes {change.name}{'' if has_secret else f' from {before} to {after}'}."
 
 
-def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:
+def _refuse_to_train_nothing(path: Path, step: int, section: RunSection) -> list[str]:
     """Raise `ConfigError` if the run to be resumed has already finished. `step` is the step of its last checkpoint.
 
     A run that completed all `num_steps` steps but did not export its model may still be resumed. The result is then a
     note that tells the user so. Otherwise the result is empty.
     """
+    num_steps = section.num_steps
+    or_epochs = "" if section.num_epochs is None else ", or raise run.num_epochs"
     if step < num_steps:
         return []
     if step > num_steps or read_info(path).state == "done":
         raise ConfigError(
             f"Run {path} has completed {counted(step, 'step')} and run.num_steps is {num_steps}, so there is nothing "
-            f"to train. To continue, set run.num_steps to more than {step}. To rebuild the report, run "
+            f"to train. To continue, set run.num_steps to more than {step}{or_epochs}. To rebuild the report, run "
             f"`quorum report {shell_quote(path)}`. To export a checkpoint, run `quorum export {shell_quote(path)} OUT`."
         )
     return [f"All {step} steps are complete. Only model/ and the report remain to be written."]

@@ -10,17 +10,17 @@ from quorum.data.model_files import load_tokenizer
 from quorum.errors import ConfigError
 from quorum.utils.hub import temporary_offline_mode
 
-from ...records.run_config import stored_config
+from ...records.run_config import last_config
 from ...records.run_dir import read_info
 from ...records.run_reader import RunReader
 from ..inputs import load_training_prompts
-from .config import resumed_config
+from .config import has_used_its_hours, resumed_config
 from .same_data import check_same_prompts
 from .steering import last_settings, steered_settings
 
 
 def finished_config(source: str | Path | RunConfig | None, overrides: Sequence[str], path: Path) -> RunConfig | None:
-    """Return the configuration of the run in `path` if it is done and has all requested steps, otherwise None.
+    """Return the configuration of the run in `path` if it is done and has all requested steps or hours, otherwise None.
 
     The run needs no checkpoint, and this machine need not be able to train it.
 
@@ -30,9 +30,12 @@ def finished_config(source: str | Path | RunConfig | None, overrides: Sequence[s
     if read_info(path).state != "done":
         return None
     config, _ = resumed_config(source, overrides, path)
-    if RunReader(path).steps_done != config.run.num_steps:
+    last = last_config(path).run
+    has_all_steps = RunReader(path).steps_done == config.run.num_steps
+    has_other_length = (config.run.num_epochs, config.run.max_hours) != (last.num_epochs, last.max_hours)
+    if has_other_length or not (has_all_steps or has_used_its_hours(path, config)):
         return None
-    if steered := steered_settings(last_settings(path, stored_config(path)), config):
+    if steered := steered_settings(last_settings(path, last_config(path)), config):
         raise ConfigError(
             f"Run {path} has finished with other values for {', '.join(steered)}. To train on with the new ones, set "
             f"run.num_steps to more than {config.run.num_steps}. To train with them from the start, change run.dir."

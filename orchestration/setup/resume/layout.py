@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 from operator import attrgetter
-from pathlib import Path
 
-from quorum.configs.aliases import canonical_name
 from quorum.configs.choices import Choice, latest_choices
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import changed, given_settings, without_settings
+from quorum.configs.sections import changed, without_settings
 from quorum.errors import QuorumError
 from quorum.utils.terminal import counted
 
@@ -18,51 +16,29 @@ from ...cluster.gpus import Gpu
 from ...planning.layout import COUNT_SETTINGS, LAYOUT_SETTINGS, num_gpus
 from ...planning.memory import GIB
 from ...records.choice_files import logged_choices, read_learned_budgets
-from ...records.layout_record import LayoutRecord, read_layout
-from ...records.run_config import setting_changes, stored_config
-from ...records.run_dir import read_info
+from ...records.layout_record import RESIZABLE, LayoutRecord, read_layout
 from ..choosers.draft import Draft
-from ..choosers.host import BUCKET, VOTING_WORKERS
 from ..machine import Machine
+from .user_changes import UserChanges
 
 MICRO_BATCH = "learner.max_tokens_per_micro_batch"
-_PLACEMENT = frozenset({*LAYOUT_SETTINGS, *COUNT_SETTINGS})
-_MEMORY = {"learner.zero_stage", "learner.gradient_checkpointing", "learner.offload", MICRO_BATCH}
-_RESIZABLE = _PLACEMENT | _MEMORY | {VOTING_WORKERS, BUCKET}
-"""The settings that follow from the GPUs, and that change the training only by rounding."""
-
-
-def new_layout_record(given: RunConfig, machine: Machine) -> LayoutRecord:
-    """Return the record of a new run. `given` is its configuration before any choice."""
-    return _record(given, machine, _RESIZABLE - given_settings(given))
+PLACEMENT = frozenset({*LAYOUT_SETTINGS, *COUNT_SETTINGS})
 
 
 class ResumedLayout:
     """Compares the GPUs of a resume with those for which the run's layout was chosen."""
 
-    def __init__(self, config: RunConfig, path: Path, overrides: Sequence[str], machine: Machine) -> None:
-        """Read the records of the run in `path`. `config` and `overrides` are those of the resume."""
-        self.config, self.path, self.machine = config, path, machine
-        self._stored = stored_config(path)
-        self._choices = logged_choices(path, self._stored)
-        self._before = read_layout(path)
-        automatic = self._inferred_automatic() if self._before is None else set(self._before.automatic)
-        automatic -= {change.name for change in setting_changes(self._stored, config) if change.is_explicit}
-        automatic -= _named_settings(overrides)
-        self.record = _record(config, machine, automatic & _RESIZABLE)
+    def __init__(self, changes: UserChanges, config: RunConfig, machine: Machine) -> None:
+        """Read the records of the resumed run. `config` is that of the resume."""
+        self.config, self.path, self.machine = config, changes.path, machine
+        self._stored = changes.last
+        self._choices = logged_choices(self.path, self._stored)
+        self._before = read_layout(self.path)
+        self.record = layout_record(config, machine, changes.own)
         """The record to store for this resume."""
         if self._before is not None and self.record.num_gpus and not self.record.gpu_gib:
             # An autoscaling cluster may have no GPU node at the moment.
             self.record = replace(self.record, gpu_name=self._before.gpu_name, gpu_gib=self._before.gpu_gib)
-
-    def _inferred_automatic(self) -> set[str]:
-        """Return the automatic settings of a run without a record. A choice that equals the default was not logged."""
-        stored = self._stored
-        chosen = {choice.setting for choice in self._choices}
-        if chosen.isdisjoint(LAYOUT_SETTINGS) and not stored.rollout.num_started == stored.learner.num_ranks == 1:
-            return chosen
-        differing = {change.name for change in setting_changes(stored, without_settings(stored, _RESIZABLE))}
-        return chosen | (_RESIZABLE - differing - _named_settings(read_info(self.path).overrides))
 
     def has_other_gpus(self) -> bool:
         """Return whether the number or the type of the run's GPUs has changed."""
@@ -94,13 +70,13 @@ class ResumedLayout:
         fallbacks = {choice.setting for choice in self._choices if choice.kind == "fallback"}
         names = set(self.record.automatic) - (fallbacks - {*COUNT_SETTINGS, MICRO_BATCH})
         if not names.issuperset(COUNT_SETTINGS):
-            names -= _PLACEMENT
+            names -= PLACEMENT
         return sorted(names)
 
     def reopened(self) -> RunConfig:
         """Return the configuration in which the choosers can change only the open settings."""
         names = self._open_settings()
-        fixed = {name: attrgetter(name)(self.config) for name in (*_RESIZABLE, "learner.lora.rank")}
+        fixed = {name: attrgetter(name)(self.config) for name in (*RESIZABLE, "learner.lora.rank")}
         config = without_settings(changed(self.config, fixed), names)
         if MICRO_BATCH in names and (reduced := read_learned_budgets(self.path).values()):
             # The choosers start from this size, and only ever lower it.
@@ -120,14 +96,12 @@ class ResumedLayout:
         return choices
 
 
-def _record(config: RunConfig, machine: Machine, automatic: Collection[str]) -> LayoutRecord:
+def layout_record(config: RunConfig, machine: Machine, own: Collection[str]) -> LayoutRecord:
+    """Return the record of a run in which the user has set the settings `own`."""
+    automatic = RESIZABLE - set(own)
     count = 0
     if machine.device == "cuda":
         count = machine.usable_gpus(config) if set(COUNT_SETTINGS) <= set(automatic) else num_gpus(config)
     largest = max(machine.gpus, key=lambda gpu: (gpu.num_bytes or 0, gpu.name), default=Gpu())
     gib = round((largest.num_bytes or 0) / GIB)
     return LayoutRecord(num_gpus=count, gpu_name=largest.name, gpu_gib=gib, automatic=sorted(automatic))
-
-
-def _named_settings(overrides: Sequence[str]) -> set[str]:
-    return {canonical_name(override.partition("=")[0].strip()) for override in overrides}

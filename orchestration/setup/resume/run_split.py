@@ -12,7 +12,7 @@ from quorum.data.sources.rows import split_of
 from quorum.types import Role, prompt_id_of
 
 from ...records.group_table import closed_files
-from ...records.split_record import held_out_parts, read_split_record, with_held_out
+from ...records.split_record import held_out_parts, read_split_record, with_held_out, with_recorded_split
 from ...records.stored_split import may_split_differently, with_evaluated_split
 from .same_data import has_stored_hash
 
@@ -41,7 +41,7 @@ def with_resumed_split(config: RunConfig, stored: RunConfig, run_path: Path) -> 
     Otherwise it holds out the prompts that it has evaluated.
     """
     if record := read_split_record(run_path):
-        return with_held_out(config, record.held_out)
+        return with_recorded_split(config, record)
     todays = with_held_out(config, [HeldOutPrompts()] * len(config.data.train))
     if config.run.mode == "train_only" or not may_split_differently(stored, run_path):
         return todays

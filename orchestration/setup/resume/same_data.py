@@ -12,9 +12,12 @@ from quorum.data.sources.reasoning_gym_source import PREFIX
 from quorum.data.sources.stored_questions import has_words_of, read_questions
 from quorum.errors import DataError
 from quorum.types import Role
+from quorum.utils.terminal import shell_quote
 
+from ...records.checkpoint import latest_name
+from ...records.fork_record import first_group_id
 from ...records.group_table import read_file
-from ...records.run_config import stored_config
+from ...records.run_config import last_config
 from ...records.run_dir import read_info
 from ...records.run_reader import RunReader
 from ...records.split_record import held_out_parts
@@ -32,8 +35,14 @@ def check_same_prompts(path: Path, new: RunConfig, prompts_hash: str) -> None:
     where = "data.groups" if new.run.mode == "train_only" else "data.train"
     raise DataError(
         f"The training prompts in {where} differ from those that run {path} started with, so its saved groups "
-        "would not match them. Restore the original data, or start a new run from this run's model/ directory."
+        "would not match them. Restore the original data, or fork the run with `--resume "
+        f"{shell_quote(path / 'checkpoints' / (latest_name(path) or 'step-N'))} run.dir=NEW`."
     )
+
+
+def has_same_data(path: Path, new: RunConfig, old: RunConfig) -> bool:
+    """Return whether the files of `new` hold the prompts on which the run in `path` has trained under `old`."""
+    return has_stored_hash(new, old, path) or _is_rendered_differently(path, new)
 
 
 def changes_extractor(new: RunConfig, stored: RunConfig) -> bool:
@@ -70,7 +79,7 @@ def _is_rendered_differently(path: Path, new: RunConfig) -> bool:
         return False
     if follows_other_rules(path):
         return _has_stored_questions(path, new) and not _has_other_row_count(path, new)
-    stored = stored_config(path)
+    stored = last_config(path)
     return changes_extractor(new, stored) and has_stored_hash(new, stored, path)
 
 
@@ -106,4 +115,6 @@ def _has_other_row_count(path: Path, new: RunConfig) -> bool:
         return False
     order = prompts.order(new.run.seed, new.data.shuffle, in_pairs=needs_pairs(new))
     groups = read_file(files[min(files)].path, ["group_id", "prompt_id"]).to_pylist()
-    return any(order.prompt_at(group["group_id"]).prompt_id != group["prompt_id"] for group in groups)
+    first = first_group_id(path)
+    positions = {group["group_id"] - first: group["prompt_id"] for group in groups if group["group_id"] >= first}
+    return any(order.prompt_at(position).prompt_id != prompt_id for position, prompt_id in positions.items())

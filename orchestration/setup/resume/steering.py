@@ -17,29 +17,35 @@ from quorum.errors import ConfigError
 from quorum.utils.terminal import shell_quote
 
 from ...planning.memory import keeps_average
-from ...records.checkpoint import checkpoint_steps
+from ...records.checkpoint import checkpoint_steps, latest_name
 from ...records.code_record import edited_readers
 from ...records.guard_record import GuardRecord
-from ...records.run_config import setting_changes, stored_config
+from ...records.run_config import last_config, setting_changes
 from ...records.run_dir import read_info
 from ...records.split_record import held_out_parts
-from ...records.stretches import Stretch, config_of_attempt, steerable_values, with_values
+from ...records.stretches import Stretch, config_of_attempt
 from ..labels import needs_pairs
 from .model_versions import renamed_models
 from .stretch_text import stretches_in_force
 
 
-def last_settings(path: Path, stored: RunConfig) -> RunConfig:
-    """Return the settings of the run's latest attempt. An edit or a killed resume may have changed `stored` since."""
-    info, values = read_info(path), steerable_values(stored)
-    edited = {name: value for name, value in info.steered.items() if values.get(name, value) != value}
-    return with_values(config_of_attempt(path, stored, info.incarnation), edited)
+def last_settings(path: Path, last: RunConfig) -> RunConfig:
+    """Return the settings of the run's latest attempt. A resume that was killed as it began may have stored `last`."""
+    return config_of_attempt(path, last, read_info(path).incarnation)
 
 
-def refuse_fixed_changes(path: Path, old: RunConfig, new: RunConfig, overrides: Sequence[str]) -> None:
-    """Raise ConfigError if the run in `path` cannot continue from the settings `old` under `new`."""
+def refuse_fixed_changes(
+    path: Path, old: RunConfig, new: RunConfig, overrides: Sequence[str], exempt: tuple[str, ...] = ()
+) -> None:
+    """Raise ConfigError if the run in `path` cannot continue from `old` under `new`, apart from `exempt`."""
     different = set(identity_differences(old, new)) - renamed_models(path, old, new)
-    fixed = sorted(name for name in different if not _can_carry_on(name, old, new))
+    fixed = sorted(name for name in different if not is_under(name, exempt) and not _can_carry_on(name, old, new))
+    if fixed and all(is_under(name, ("data.train",)) for name in fixed) and (latest := latest_name(path)):
+        words = ["quorum", "train", "--resume", str(path / "checkpoints" / latest), f"run.dir={path}-new", *overrides]
+        raise ConfigError(
+            f"Cannot resume with different values for {', '.join(fixed)}, because the position in the data would not "
+            f"carry on. A fork keeps the optimizer and takes other prompts:\n  {' '.join(map(shell_quote, words))}"
+        )
     if fixed:
         commands = "\n".join(f"  {command}" for command in _commands_for_new_run(path, old, fixed, overrides))
         raise ConfigError(
@@ -57,7 +63,7 @@ def refuse_fixed_changes(path: Path, old: RunConfig, new: RunConfig, overrides: 
 
 def _refuse_another_split(old: RunConfig, new: RunConfig) -> None:
     """Raise ConfigError if an evaluation would divide a training file in another way than the run has."""
-    for before, after in zip(old.data.train, new.data.train, strict=True):
+    for before, after in zip(old.data.train, new.data.train, strict=False):
         kept = held_out_parts(new, after) if held_out_parts(old, before) else range(len(new.evaluation.data))
         for index, source in enumerate(new.evaluation.data):
             if (source.path, source.split, source.part) == (after.path, after.split, "held_out") and index not in kept:
@@ -105,10 +111,10 @@ def with_own_evaluation_limit(path: Path, old: RunConfig, new: RunConfig, overri
     return new
 
 
-def new_stretch(path: Path, new: RunConfig, prompts_hash: str) -> Stretch | None:
+def new_stretch(path: Path, new: RunConfig, prompts_hash: str, *, has_other_data: bool = False) -> Stretch | None:
     """Return the stretch that a resume with the settings `new` begins, or None if it only continues the last one."""
     info = read_info(path)
-    old = last_settings(path, stored_config(path))
+    old = last_settings(path, last_config(path))
     stretch = Stretch(
         incarnation=info.incarnation + 1,
         step=max(checkpoint_steps(path), default=0),
@@ -116,6 +122,7 @@ def new_stretch(path: Path, new: RunConfig, prompts_hash: str) -> Stretch | None
         code=edited_readers(path, new, info.incarnation),
         earlier_rules=info.readers if follows_other_rules(path) else None,
         has_other_prompts=prompts_hash != info.prompts_hash,
+        has_other_data=has_other_data and prompts_hash != info.prompts_hash,
     )
     # The steps after an earlier checkpoint were trained with other settings than they will be now.
     goes_back = any(stretch.step < earlier.step for earlier in stretches_in_force(path))

@@ -35,7 +35,9 @@ def describe_stretch(stretch: Stretch) -> str:
         parts.append("an edited plug-in or similarity function applies")
     if stretch.earlier_rules is not None:
         parts.append("another release's rules for prompts and answers apply")
-    if stretch.has_other_prompts:
+    if stretch.has_other_data:
+        parts.append("the run trains on other prompts")
+    elif stretch.has_other_prompts:
         parts.append("the prompts are rendered differently")
     return f"From step {stretch.step + 1} on, {'; '.join(parts)}."
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from quorum.configs.load import show_config
+from quorum.configs.run_sections import RunSection
 from quorum.configs.schema import Plugin
 from quorum.data.prompts.preview import describe_requested_format, format_stop_conditions, format_tokens
 from quorum.data.sources.identity import extractors_by_prompt
@@ -194,7 +195,7 @@ def _tiles(view: RunView) -> str:
     if labels := view.label_accuracy():
         value, _, prompts = labels[1].partition(" ")
         tiles.append(tile("Pseudo-label accuracy", value, f"{prompts}, from {labels[0]}"))
-    tiles.append(tile("Steps", f"{view.steps_done:,}", f"of {view.config.run.num_steps:,}"))
+    tiles.append(tile("Steps", f"{view.steps_done:,}", _planned_length(view.config.run)))
     if seconds := view.series("time/step_seconds").values():
         total = sum(seconds)
         tiles.append(tile("Training time", clock(total), f"{number(total / len(seconds))} s per step"))
@@ -517,3 +518,7 @@ def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:
 
 def _evaluation_name(view: RunView) -> str:
     return "Held-out" if view.prompt_kind == "held-out" else "Training prompts'"
+
+
+def _planned_length(section: RunSection) -> str:
+    return f"in at most {section.max_hours:g} h" if section.is_open_ended else f"of {section.num_steps:,}"

@@ -14,6 +14,7 @@ from quorum.orchestration.monitoring.alarms import ADVICE, MAX_GAP_LIMIT, TOOL_L
 from quorum.orchestration.monitoring.tool_metrics import CALL_SHARE, FAILURE_PARTS, FAILURE_SHARE
 from quorum.orchestration.planning.measured_steps import run_tradeoffs
 from quorum.orchestration.planning.tradeoffs import tradeoff_lines
+from quorum.orchestration.records.fork_record import read_fork
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 from quorum.orchestration.setup.reward_text import describe_run
@@ -51,6 +52,10 @@ def sentences(view: RunView) -> list[str]:
     The run does not need to have evaluations or ground-truth scores.
     """
     parts = [*describe_export(view), _describe_training(view), *describe_rewards(view)]
+    if (fork := read_fork(view.path)) is not None:
+        parts.append(fork.describe(fork.parent))
+    if hours := view.info.get("reached_hours"):
+        parts.append(f"The time limit of run.max_hours={hours:g} ended the training.")
     parts += [sentence for _, sentence in view.changes]
     if agreement := view.agreement():
         parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
@@ -73,12 +78,19 @@ def sentences(view: RunView) -> list[str]:
 def ending(view: RunView) -> str:
     """Describe the run's status in a short phrase, such as "finished" or "failed after 3 of 8 steps"."""
     state, message = view.info.get("state", "running"), view.info.get("message", "")
-    where = f"after {view.steps_done} of {view.config.run.num_steps} steps"
+    where = f"after {_steps_done(view)}"
     if state == "done":
         return "finished"
     if state == "running":
         return f"still running {where}" if is_locked(view.path) else f"still running or killed {where}"
     return f"{state} {where}" + (f" ({message})" if message else "")
+
+
+def _steps_done(view: RunView) -> str:
+    section = view.config.run
+    return (
+        counted(view.steps_done, "step") if section.is_open_ended else f"{view.steps_done} of {section.num_steps} steps"
+    )
 
 
 def _describe_training(view: RunView) -> str:
@@ -95,7 +107,7 @@ def _describe_training(view: RunView) -> str:
     status = "" if ending(view) == "finished" else f" Run status: {ending(view)}."
     if config.run.mode == "rollout_only":
         return (
-            f"{config.model.path} ran generation and voting for {steps} of {config.run.num_steps} steps. "
+            f"{config.model.path} ran generation and voting for {_steps_done(view)}. "
             f"{completions}. Nothing was learned, because run.mode is rollout_only.{status}"
         )
     method = describe_run(view.path, config)
@@ -104,7 +116,7 @@ def _describe_training(view: RunView) -> str:
     batch = (first.prompts_per_step, first.completions_per_prompt)
     when = "" if batch == (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) else " at first"
     return (
-        f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {method}, using "
+        f"{config.model.path} was trained for {_steps_done(view)} {method}, using "
         f"{first.prompts_per_step} prompts x {size} completions per step{when}. "
         f"{completions}.{status}"
     )

@@ -57,6 +57,7 @@ class Runs:
 
     def make_older(self):
         (self.path / "layout.json").unlink()
+        (self.path / "origins.json").unlink(missing_ok=True)
         file = self.path / "choices.jsonl"
         rows = map(json.loads, file.read_text().splitlines())
         file.write_text("".join(json.dumps({k: v for k, v in row.items() if k != "kind"}) + "\n" for row in rows))

@@ -103,6 +103,18 @@ def test_repeated_step_without_an_alarm_undoes_the_intervention(tmp_path: Path) 
     assert [third.factors(step).learning_rate for step in (4, 5)] == [0.5, 0.5]
 
 
+@pytest.mark.parametrize("health", [0.92, 0.85])
+def test_action_at_the_checkpoint_stays_whatever_the_detectors_say_now(tmp_path: Path, health: float) -> None:
+    """A new stretch clears the detectors. They then raise nothing at the checkpoint, or only a warning."""
+    first, _ = make(tmp_path, section(on_alarm=["lower_lr"]))
+    drive(first, tmp_path, {step: FALLING[step] for step in range(5)})
+    guard = section(on_warning=["lower_lr"], on_alarm=["lower_lr"])
+    resumed = GuardActions(guard, tmp_path, 0, 4, lambda: None, incarnation=1)
+    resumed._active_alerts.clear()
+    drive(resumed, tmp_path, {4: health}, first=4)
+    assert (resumed.factors(4).learning_rate, resumed.first_reusable_attempt) == (0.5, 0)
+
+
 def test_resume_repeats_alarms_but_applies_actions_once(tmp_path: Path) -> None:
     guard = section(on_alarm=["lower_lr"], patience_steps=2)
     calm, said = make(tmp_path / "calm", guard)

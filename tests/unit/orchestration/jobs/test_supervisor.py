@@ -146,15 +146,20 @@ def test_retries_end_with_the_last_code_but_not_137(tmp_path: Path, driver: list
     assert "all 1 retries are used up" in log
 
 
-def test_resumed_submission_applies_overrides_and_ignores_the_config_file(tmp_path: Path, driver: list[str]) -> None:
-    (tmp_path / "codes").write_text("5 0")
+@pytest.mark.parametrize(("how", "kept"), [("--resume", "a.b=1 c=2 "), ("--again", "")])
+def test_resumed_submission_passes_its_file_but_no_preset(
+    tmp_path: Path, driver: list[str], how: str, kept: str
+) -> None:
+    (tmp_path / "codes").write_text("5 0 0")
     (tmp_path / "run.json").write_text("{}")
-    words = ["my.yaml", f"run.dir={tmp_path}", "a.b=1", "c=2"]
-    process = supervise(tmp_path, driver, "--retries", "1", "--resume", "--set=c=3", "--", *words)
-    _, log = process.communicate(timeout=SECONDS)
-    assert process.returncode == 0
-    assert attempts(tmp_path) == [f"--resume {tmp_path} a.b=1 c=2 c=3"] * 2
-    assert "my.yaml is ignored" in log
+    file = tmp_path / "my.yaml"
+    file.touch()
+    for config in (str(file), "srt"):
+        words = [config, f"run.dir={tmp_path}", "a.b=1", "c=2"]
+        process = supervise(tmp_path, driver, "--retries", "1", how, "--set=c=3", "--", *words)
+        process.communicate(timeout=SECONDS)
+        assert process.returncode == 0
+    assert attempts(tmp_path) == [*[f"--resume {tmp_path} {file} {kept}c=3"] * 2, f"--resume {tmp_path} {kept}c=3"]
 
 
 @pytest.mark.parametrize("how", ["--resume", "--again"])

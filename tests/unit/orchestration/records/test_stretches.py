@@ -114,7 +114,7 @@ def test_edit_of_the_stored_file_begins_a_stretch(tmp_path):
     assert stored_config(tmp_path).evaluation_completion_tokens == 24
 
 
-def test_file_replaces_the_pilots_limit_but_not_a_typed_value(tmp_path, caplog):
+def test_unrecorded_file_replaces_the_pilots_limit_but_not_a_typed_value(tmp_path, caplog):
     run, file = tmp_path / "run", tmp_path / "my.yaml"
     start(run, "rollout.max_completion_tokens=16", "rollout.temperature=0.5")
     append_choices(run, [Choice("rollout.max_completion_tokens", 16, "the pilot has measured it")])

@@ -37,6 +37,7 @@ def start(folder: Path, readers: int, *overrides: str) -> tuple[Path, Path]:
     RunDir.create(config_of_run(file, overrides, None)[0], CHECKED.prompts_hash).close()
     info = json.loads((run / "run.json").read_text()) | {"readers": readers}
     del info["overrides"]
+    (run / "origins.json").unlink()
     (run / "run.json").write_text(json.dumps(info))
     if readers < 5:
         saved = yaml.safe_load((run / "config.yaml").read_text())
@@ -105,23 +106,13 @@ def store_overrides(run: Path, *overrides: str) -> None:
 
 @pytest.mark.parametrize("source", ["file", "saved file", "object"])
 @pytest.mark.parametrize("override", ["run.copy_to=file://{}/elsewhere", "model.trust_remote_code=true"])
-def test_stored_overrides_need_approval(tmp_path: Path, source: str, override: str) -> None:
+def test_stored_overrides_set_and_approve_nothing(tmp_path: Path, source: str, override: str) -> None:
     file, run = start(tmp_path, 5)
     config = {"file": file, "saved file": run / "config.yaml", "object": stored_config(run)}[source]
     store_overrides(run, override.format(tmp_path))
     approved = trust.consents()
-    with pytest.raises(ConfigError, match="quorum trust"):
-        config_of_run(config, [], run)
+    assert config_of_run(config, [], run)[0] == stored_config(run)
     assert trust.consents() == approved
-
-
-def test_stored_overrides_apply_once_they_are_typed_or_approved(tmp_path: Path) -> None:
-    file, run = start(tmp_path, 5)
-    url = f"file://{tmp_path}/elsewhere"
-    store_overrides(run, f"run.copy_to={url}")
-    assert not config_of_run(file, ["run.copy_to="], run)[0].run.copy_to
-    for typed in ([f"run.copy_to={url}"], []):
-        assert config_of_run(file, typed, run)[0].run.copy_to == url
 
 
 def test_file_that_relies_on_stored_overrides_needs_no_approval_itself(tmp_path: Path) -> None:

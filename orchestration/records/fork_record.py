@@ -1,0 +1,57 @@
+"""Stores from which run and checkpoint a run was forked."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from quorum.utils.terminal import counted
+
+from .record_file import read_record
+from .run_dir import resolve_run
+from .store import is_url
+
+FILE_NAME = "fork.json"
+CHECKPOINT_PATH = re.compile(r"(?:(.*)/)?checkpoints/step-(\d+)/*")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForkRecord:
+    """The contents of `fork.json`."""
+
+    parent: str
+    """The directory of the run from which this one was forked."""
+    parent_id: str
+    step: int
+    """The number of steps in the parent's checkpoint."""
+    incarnation: int
+    """The parent's last attempt. The fork's own attempts follow it."""
+    first_group_id: int = 0
+    """The first group of the present training data. It is above 0 if this fork or an ancestor took other prompts."""
+    held_out_questions: tuple[str, ...] = ()
+    """The hashes of the questions that ancestors held out before the training data was replaced."""
+
+    def describe(self, parent: str) -> str:
+        """Return the sentences that name the parent, which they call `parent`."""
+        return (
+            f"The run is a fork of {parent} (run {self.parent_id}) after {counted(self.step, 'step')}. Its steps "
+            "include those, and its baseline is the original base model."
+        )
+
+
+def read_fork(run_path: Path) -> ForkRecord | None:
+    """Return the record of a fork, or None for any other run. Raise DataError for a damaged file."""
+    return read_record(run_path / FILE_NAME, ForkRecord)
+
+
+def first_group_id(run_path: Path) -> int:
+    """Return the ID of the group at which the run began to train on its present data."""
+    fork = read_fork(run_path)
+    return 0 if fork is None else fork.first_group_id
+
+
+def run_of_checkpoint(name: str | Path) -> Path | None:
+    """Return the run's directory if `name` has the form RUN/checkpoints/step-N. Raise DataError if RUN is no run."""
+    found = None if is_url(str(name)) else CHECKPOINT_PATH.fullmatch(str(name))
+    return None if found is None else resolve_run(found[1] or ".")
