@@ -209,7 +209,8 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch
             )
     if stretch is not None and stretch.has_changes:
         notes.append(describe_stretch(stretch))
-    notes += _describe_changes(path, old, new, stretch.changes if stretch else ())
+    told = [*stretch.changes, *(["data.train"] if stretch.has_other_data else [])] if stretch else []
+    notes += _describe_changes(path, old, new, told)
     return [*notes, *code_changes(path, old, new, read_info(path).started_at)]
 
 
@@ -232,7 +233,7 @@ def _check_selection(old: RunConfig, new: RunConfig) -> None:
 
 def _describe_changes(path: Path, old: RunConfig, new: RunConfig, steered: Collection[str]) -> Iterator[str]:
     """Yield a note for each file that was found at a new path, and for each changed setting that is not `steered`."""
-    for before, after in moved_paths(read_tree(path / "config.yaml")[0], old).items():
+    for before, after in moved_paths(read_tree(path / "config.yaml")[0], stored_config(path)).items():
         yield f"The run's input {before} is now at {after}."
     for change in setting_changes(old, new):
         before, after = to_json(change.old).decode(), to_json(change.new).decode()

@@ -5,8 +5,11 @@ import json
 import pyarrow.parquet as pq
 import pytest
 
-from quorum.errors import ConfigError, StageError
+from quorum.errors import ConfigError, DataError, StageError
 from quorum.offline import label_model
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.setup import machine
+from quorum.orchestration.setup.checked_run import check_run
 from tests.support.integration.run_helpers import ROOT
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -14,7 +17,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(900)]
 
 def test_only_the_same_request_continues_and_it_reuses_the_stored_completions(tmp_path, monkeypatch):
     data = tmp_path / "prompts.jsonl"
-    lines = [json.dumps({"prompt": f"{number} + 1", "answer": str(number + 1)}) for number in range(12)]
+    lines = [json.dumps({"prompt": f"{number} + 1", "answer": str(number + 1), "db": "a"}) for number in range(12)]
     data.write_text("\n".join(lines))
     plugin = tmp_path / "label_plugin.py"
     plugin.write_text("")
@@ -31,7 +34,12 @@ def test_only_the_same_request_continues_and_it_reuses_the_stored_completions(tm
 
     def label(name, temperature=1.0):
         model = str(ROOT / "data/demo/base")
-        words = ["rollout.engine.name=fake", "rollout.num_samplers=1", "run.plugins=[label_plugin]"]
+        words = [
+            "rollout.engine.name=fake",
+            "rollout.num_samplers=1",
+            "run.plugins=[label_plugin]",
+            "voting.columns=[db]",
+        ]
         options = {"num_completions": 4, "temperature": temperature, "overrides": words, "live": False}
         return label_model.label(model, str(data), out=tmp_path / name, **options)
 
@@ -44,13 +52,26 @@ def test_only_the_same_request_continues_and_it_reuses_the_stored_completions(tm
     data.write_text("\n".join(reversed(lines)))
     with pytest.raises(ConfigError, match="differ in the prompts"):
         label("out")
+    data.write_text("\n".join(lines).replace('"db": "a"', '"db": "b"'))
+    with pytest.raises(ConfigError, match="differ in the prompts"):
+        label("out")
     data.write_text("\n".join(lines))
     plugin.write_text("EDITED = True")
     with pytest.raises(ConfigError, match="differ in the plug-in module label_plugin"):
         label("out")
     plugin.write_text("")
 
-    continued = label("out")
+    table = ["voting.labels.name=table", f"voting.labels.options.path={tmp_path}/out/labels.parquet"]
+    training = ["run.dir=run", f"model.path={ROOT}/data/demo/base", f"data.train.0.path={data}", *table]
+    with pytest.raises(DataError, match=r"unfinished.*`quorum label .*prompts.jsonl --n 4 --temperature 1.0 --out "):
+        check_run(None, training)
+
+    dtype = stored_config(tmp_path / "out").rollout.dtype
+    with monkeypatch.context() as other_cpu:
+        other_cpu.setattr(machine, "has_bfloat16_units", lambda: dtype != "bfloat16")
+        continued = label("out")
+    assert stored_config(tmp_path / "out").rollout.dtype == dtype
+    assert check_run(None, training).checked.dispenser is not None
     assert "Reusing the stored completions of 8 prompts" in (tmp_path / "out/run.log").read_text()
     assert pq.read_table(continued.path).to_pylist() == pq.read_table(label("whole").path).to_pylist()
     assert len(list((tmp_path / "out/groups").glob("label-step-*.parquet"))) == 3

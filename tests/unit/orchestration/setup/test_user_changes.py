@@ -103,7 +103,7 @@ def test_new_run_from_the_stored_file_holds_out_its_own_data_and_measures_its_ow
     other = check_run(STORED, with_options(str(STORED), ["run.dir=new"], model=None, data=["q.jsonl"]))
     assert other.config == check_run(FILE, ["run.dir=new", "data.train.0.path=q.jsonl"]).config
     assert [source.path for source in other.config.evaluation.data] == ["q.jsonl"]
-    assert any(choice.kind == "provisional" for choice in other.choices)
+    assert other.config.rollout.max_completion_tokens == upper
 
 
 def test_longer_run_keeps_its_batch_and_stretches_its_decay():

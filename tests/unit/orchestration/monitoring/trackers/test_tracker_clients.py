@@ -11,8 +11,11 @@ from typing import Any
 
 import pytest
 
+from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.trackers.sink import SinkRun
 from quorum.orchestration.monitoring.trackers.wandb import WandbOptions, WandbSink
+from quorum.types import Role
+from tests.support.run_builder import close_step, make_run
 from tests.unit.orchestration.monitoring.trackers.sink_runs import log, places, table_size
 
 
@@ -33,6 +36,8 @@ class FakeWandb(types.ModuleType):
         self.exit_codes: list[int | None] = []
         self.deleted: list[str | None] = []
         self.is_dead = False
+
+    Table = SimpleNamespace
 
     def init(self, *, id: str, mode: str | None, resume: str, **given: Any) -> FakeWandb:
         assert given.keys() <= {"entity", "project", "dir", "name", "tags", "config", "allow_val_change", "group"}
@@ -166,6 +171,9 @@ class FakeMlflowClient:
         assert len(params) <= 100
         self.runs[run_id]["metrics"] += [(m.key, m.value, m.step) for m in metrics]
         self.runs[run_id]["params"] |= {p.key: p.value for p in params}
+
+    def log_dict(self, run_id: str, dictionary: dict[str, Any], artifact_file: str) -> None:
+        self.runs[run_id][artifact_file] = dictionary
 
     def set_terminated(self, run_id: str, status: str | None = None, end_time: int | None = None) -> None:
         self.runs[run_id]["status"].append(status)
@@ -306,3 +314,29 @@ def test_mlflow_logs_to_the_run_that_the_environment_names(
     assert log(tmp_path / "run", "mlflow") == []
     (run,) = mlflow.runs.values()
     assert run["metrics"] == EXPECTED and run["params"]["model.path"] == "theirs" and "run.seed" in run["params"]
+
+
+@pytest.mark.parametrize("num_prompts", [0, 1])
+def test_trackers_show_completions_only_on_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mlflow: type[FakeMlflowClient], num_prompts: int
+) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", wandb := FakeWandb())
+    run, asked = tmp_path / "run", {"tracked_prompts": num_prompts} if num_prompts else {}
+    config = make_run(run, report={"sinks": ["wandb", "mlflow"], "tensorboard": True, **asked})
+    close_step(run, config, 2, {0: ["7", "5", None, "7", "7"], 1: ["8"] * 5}, Role.EVAL)
+    writer = MetricsWriter(run, config, "abc123")
+    writer.log(2, 0, 0, {"eval/agreement_mean": 0.5})
+    writer.log(2, 0, 0, {"learn/loss": 1.0})
+    writer.close()
+
+    votes = [
+        ("I say 7", "7", 3, True),
+        ("I say 5", "5", 1, False),
+        ("no idea", "", 0, False),
+        ("I say 7", "7", 3, True),
+    ]
+    expected = [[[2, "question 0?", *row] for row in votes]] * num_prompts
+    assert [row["eval/completions"].data for row in wandb.logged if "eval/completions" in row] == expected
+    assert [table["data"] for name, table in mlflow.runs["run-0"].items() if "completions" in name] == expected
+    [events] = (run / "tensorboard").iterdir()
+    assert (b"I say 5" in events.read_bytes()) == bool(num_prompts) and b"question 1?" not in events.read_bytes()
