@@ -304,9 +304,11 @@ def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -
         )
     with Grader(config.voting, run=config) as grader:
         for run in runs:
-            last = max(readers[run.name].evaluation_files, default=0)
-            if last < config.run.num_steps:
-                notes.append(f"The collapse guard stopped {run.name}. Its last evaluation was after {last} steps.")
+            reader = readers[run.name]
+            last = max(reader.evaluation_files, default=0)
+            if last < reader.config.run.num_steps:
+                cause = "The time limit" if reader.info.get("reached_hours") else "The collapse guard"
+                notes.append(f"{cause} stopped {run.name}. Its last evaluation was after {last} steps.")
             for arm, step in {run.arm: last, **({BASE: 0} if run.arm == VOTE else {})}.items():
                 graded.append((arm, run, step, _grade(readers[run.name], step, references, grader, is_text=is_text)))
     common = set.intersection(*(set(rows) for *_, rows in graded))

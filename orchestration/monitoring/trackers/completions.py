@@ -13,7 +13,7 @@ from ...records.jsonl import Row
 from ...records.remote_groups import has_group_file
 
 COMPLETIONS_PER_PROMPT = 4
-TABLE_NAME = "eval/completions"
+TABLE_NAME = "completions"
 _COLUMNS = ("prompt_text", "completions.text", "answers", "cluster", "sizes")
 
 

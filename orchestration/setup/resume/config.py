@@ -126,6 +126,8 @@ def _with_values_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Cho
         names.append("learner.gradient_checkpointing")
     config = with_answer_parameters(with_absolute_function_paths(with_choices(config, job_choices(config))))
     given = given_settings(config)
+    if config.run.num_epochs is not None:  # The epochs replace a number of steps, such as a preset's.
+        given -= {"run.num_steps"}
     for name in names:
         if name not in given:
             config = changed(config, {name: attrgetter(name)(run)})

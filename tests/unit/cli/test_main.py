@@ -100,8 +100,8 @@ def test_a_mistyped_command_names_the_right_one(capsys: pytest.CaptureFixture[st
     [
         ("--learner.learning_rate=2e-6", "learner.learning_rate=2e-6"),
         ("--num-generations=8", "rollout.completions_per_prompt=8"),
-        ("--num_train_epochs", "run.num_steps=VALUE"),
-        ("--num_train_epochs=1", "run.num_steps=VALUE (It counts steps, not epochs"),
+        ("--num_train_epochs", "run.num_epochs=VALUE"),
+        ("--num_train_epochs=1", "run.num_epochs=1"),
         ("--config", "only the file name, without an option"),
         ("--resume_from_checkpoint", "--resume RUN"),
     ],

@@ -380,7 +380,7 @@ def test_settings_of_other_trainers_get_suggestions(tmp_path):
         "data.val_files": "evaluation.data",
         "actor_rollout_ref.model.path": "model.path",
         "actor_rollout_ref.actor.optim.lr": "learner.learning_rate",
-        "trainer.total_epochs": "run.num_steps",
+        "trainer.total_epochs": "run.num_epochs",
     }.items():
         assert f"{key}: unknown key; did you mean {meant}?" in said
     assert "actor_rollout_ref: unknown key; 1 more settings in it" in said

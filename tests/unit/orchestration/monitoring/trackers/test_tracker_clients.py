@@ -336,7 +336,7 @@ def test_trackers_show_completions_only_on_request(
         ("I say 7", "7", 3, True),
     ]
     expected = [[[2, "question 0?", *row] for row in votes]] * num_prompts
-    assert [row["eval/completions"].data for row in wandb.logged if "eval/completions" in row] == expected
+    assert [row["completions"].data for row in wandb.logged if "completions" in row] == expected
     assert [table["data"] for name, table in mlflow.runs["run-0"].items() if "completions" in name] == expected
     [events] = (run / "tensorboard").iterdir()
     assert (b"I say 5" in events.read_bytes()) == bool(num_prompts) and b"question 1?" not in events.read_bytes()
