@@ -641,7 +641,7 @@ class RunConfig(Section):
 
     def _correction_problems(self) -> Iterator[str]:
         rollout, learner = self.rollout, self.learner
-        if self.run.mode != "train" or learner.importance.mode != "off":
+        if self.run.mode == "rollout_only" or learner.importance.mode != "off":
             return
         # A ratio to the sampling policy is itself a correction. It would clip a quantized sampler's rounding noise,
         # so such a run relies on it only at the user's request.
@@ -653,7 +653,10 @@ class RunConfig(Section):
             return
         can_be_off = not any(rollout.off_policy_reasons(with_cache=False))
         waiver = ". To train without a correction, set learner.importance.mode=off" if can_be_off else ""
-        for why in rollout.off_policy_reasons(with_cache=not is_turned_off):
+        reasons = list(rollout.off_policy_reasons(with_cache=not is_turned_off))
+        if self.run.mode == "train_only":
+            reasons = [] if is_turned_off else ["run.mode=train_only trains on tokens that another run has sampled"]
+        for why in reasons:
             yield (
                 f"{why}, but no off-policy correction is enabled; set learner.importance.mode=truncate (or mask), or "
                 f"learner.old_logprobs=rollout with a loss that uses a probability ratio{waiver}"

@@ -9,7 +9,7 @@ from typing import Any
 
 from quorum.configs.schema import DataSection, DataSource, RunConfig
 from quorum.configs.sections import changed
-from quorum.utils.tokenizer import PLAIN_MARKER
+from quorum.text.tokenizer import PLAIN_MARKER
 
 from .ground_truth.answer_forms import MARKS, compatible_suffix
 from .model_card import build_card, sampling_options

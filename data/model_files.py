@@ -14,8 +14,8 @@ from typing import Any
 from quorum.configs.schema import ModelSection
 from quorum.configs.trust import PLACEHOLDER, check_name
 from quorum.errors import DataError, join_names, one_line
+from quorum.text.tokenizer import find_model_file, open_tokenizer
 from quorum.utils.hub import use_cache_if_offline
-from quorum.utils.tokenizer import find_model_file, open_tokenizer
 
 from .prepare.hints import how_to_make
 

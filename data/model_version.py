@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from quorum.configs.schema import ModelSection, is_commit
 from quorum.errors import DataError
-from quorum.utils.tokenizer import find_model_file
+from quorum.text.tokenizer import find_model_file
 
 from .model_files import read_safetensors_header, weight_files
 

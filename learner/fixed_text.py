@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from quorum.sync.messages import ScoredText
-from quorum.utils.tokenizer import keeps_text
+from quorum.text.tokenizer import keeps_text
 
 from .model.lora import adapters_disabled, merges_by_layer
 from .model.packed import Collated

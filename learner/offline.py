@@ -28,9 +28,9 @@ from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 from trl.trainer.dpo_trainer import DataCollatorForPreference
 
 from quorum.configs.schema import ModelSection
+from quorum.text.tokenizer import open_tokenizer
 from quorum.utils.progress import Heartbeat, Task
 from quorum.utils.storage import staging_beside, storage_errors
-from quorum.utils.tokenizer import open_tokenizer
 
 from .model.lora import name_of
 from .model.sampler_parity import match_sampler

@@ -25,10 +25,10 @@ from quorum.host.gpu_environment import use_assigned_gpus
 from quorum.host.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
+from quorum.text.tokenizer import open_tokenizer
 from quorum.types import GroupScores, RankSpan, RolloutGroup
 from quorum.utils.hub import reading_cache
 from quorum.utils.profiling import PeakMemory, Profile, peak_gpu_memory, profile_folder
-from quorum.utils.tokenizer import open_tokenizer
 from quorum.utils.worker_log import Message, WorkerLog
 
 from .batching import RankBatchPlan, StepSums

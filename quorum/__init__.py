@@ -1,7 +1,7 @@
 """Quorum trains language models on unlabeled prompts by majority vote: `from quorum import train, evaluate, vote`.
 
 The stages are `data`, `rollout`, `voting` and `learner`. `orchestration` drives them, and `configs` describes a run.
-All of them share `types`, `errors`, `host` and `utils`.
+All of them share `types`, `errors`, `host`, `text` and `utils`.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any, Literal, Protocol
 
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
+from quorum.text.tokenizer import open_tokenizer
 from quorum.types import (
     Completion,
     Device,
@@ -25,7 +26,6 @@ from quorum.types import (
 )
 from quorum.types.cache_use import CacheUse
 from quorum.utils.hub import reading_cache
-from quorum.utils.tokenizer import open_tokenizer
 
 from .tools.interface import ToolSettings
 

@@ -11,7 +11,7 @@ from itertools import takewhile
 from typing import Any
 
 from quorum.registry import built_in_name
-from quorum.utils.response_templates import CALL_TOKENS
+from quorum.text.response_templates import CALL_TOKENS
 
 from .extract import BoundExtractor, ChainOptions
 from .extractors.marked import RegexOptions

@@ -12,8 +12,8 @@ import pyarrow as pa
 
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
+from quorum.text.questions import hash_question
 from quorum.types import Declarations, Int32Array
-from quorum.utils.questions import hash_question
 
 from ..sources.choices import CHOICE_COLUMNS
 from ..sources.columns import MISSING, PICTURE_COLUMNS, Row, data_source_name, fold, lookup

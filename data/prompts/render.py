@@ -19,11 +19,11 @@ import numpy as np
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError, one_line
 from quorum.migration import fixed_suffixes
+from quorum.text.reasoning import ALL_MARKERS
+from quorum.text.template_reasoning import reasoning_tokens, special_tokens_in
+from quorum.text.tokenizer import encode_texts
 from quorum.types import Int32Array, Message
-from quorum.utils.reasoning import ALL_MARKERS
-from quorum.utils.template_reasoning import reasoning_tokens, special_tokens_in
 from quorum.utils.text_files import read_text
-from quorum.utils.tokenizer import encode_texts
 
 from ..ground_truth.answer_forms import adds_second_format, compatible_suffix
 from ..sources.conversation import (

@@ -17,8 +17,8 @@ from quorum.configs.sections import changed
 from quorum.errors import DataError, StorageError
 from quorum.host.caches import cache_folders
 from quorum.migration import RULES
+from quorum.text.questions import hash_question, normalized_question
 from quorum.types import prompt_id_of
-from quorum.utils.questions import hash_question, normalized_question
 from quorum.utils.storage import write_atomic
 
 from .columns import Row, row_key

@@ -22,8 +22,8 @@ from quorum.configs.schema import ColumnNames, DataSource
 from quorum.configs.sections import changed
 from quorum.configs.trust import check_name, is_hub_name
 from quorum.errors import DataError, nearest, one_line
+from quorum.text.questions import hash_question
 from quorum.utils.progress import Task
-from quorum.utils.questions import hash_question
 
 from ..prepare.catalog import CATALOG
 from ..prepare.hints import how_to_make

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 
 from quorum.configs.schema import DataSource
-from quorum.utils.questions import hash_question
+from quorum.text.questions import hash_question
 
 from .columns import Row, detect_prompt_column
 from .conversation import ParsedPrompt

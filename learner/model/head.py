@@ -2,6 +2,7 @@
 
 The layer computes float32 logits in chunks of tokens. Two pure functions do all the work on a chunk's logits, one in
 the forward pass and one in the backward pass. `torch.compile` turns each function into a single GPU kernel.
+Without compilation, they take twice as long on a CPU as `policy.score`, which therefore serves all other cases.
 
 All chunks are processed inside one module call. ZeRO-3 prefetches parameters only while every micro-batch makes the
 same module calls, so the number of chunks may differ between micro-batches and between ranks.

@@ -25,8 +25,8 @@ from quorum.configs.schema import ModelSection
 from quorum.errors import DataError, one_line
 from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.sync.wire import adapter_names, bucket_checksums
+from quorum.text.tokenizer import find_model_file, open_tokenizer
 from quorum.utils.storage import remove_directory
-from quorum.utils.tokenizer import find_model_file, open_tokenizer
 
 from ..checkpoint import temporary_path, weight_write_errors
 from ..model.lora import Weight, base_name, name_of, published_weights, write_adapter

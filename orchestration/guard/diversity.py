@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from quorum.utils.questions import question_of_row
+from quorum.text.questions import question_of_row
 
 from ..monitoring.vote_metrics import majority_of
 from ..records.evaluation_identity import incomparable_attempts

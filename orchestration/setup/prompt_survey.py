@@ -12,7 +12,7 @@ from quorum.configs.sections import changed
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import QuorumError
-from quorum.utils.reasoning import MARKERS, trailing_opening
+from quorum.text.reasoning import MARKERS, trailing_opening
 
 from .inputs import load_evaluation_prompts, load_run_prompts
 

@@ -19,8 +19,8 @@ from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.setup.choosers import selection
 
 from ..stats import Interval, paired_difference, selected_interval, source_mean
+from ..text.questions import question_of_row
 from ..types import Role
-from ..utils.questions import question_of_row
 from ..utils.terminal import counted
 
 Between = tuple[int, int] | None

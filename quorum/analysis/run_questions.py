@@ -16,8 +16,8 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import RunReader
 
 from ..errors import QuorumError
+from ..text.questions import hash_question
 from ..types import Role
-from ..utils.questions import hash_question
 from .review.prompt_text import rendered_turns
 
 COLUMNS = ("prompt_id", "prompt_text", "question_hash")

@@ -13,7 +13,7 @@ from typing import Any, TypeGuard
 from quorum.orchestration.records.run_dir import commit
 
 from ..errors import ConfigError, DataError, StageError
-from ..migration import completions_per_step
+from ..migration import completions_per_step, migrated_workload
 from ..utils.result_line import SCHEMA, result_line
 from ..utils.result_line import describe_machine as this_machine
 from ..utils.result_line import versions as installed_versions

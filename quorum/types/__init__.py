@@ -25,7 +25,7 @@ from ..sync.messages import TransferInit as TransferInit
 from ..sync.messages import WeightManifest as WeightManifest
 from ..sync.messages import WeightReceipt as WeightReceipt
 from ..sync.messages import WeightUpdate as WeightUpdate
-from ..utils.questions import question_of
+from ..text.questions import question_of
 from .cache_use import CacheUse
 from .update_stats import ComputedTokens as ComputedTokens
 from .update_stats import RankSpan as RankSpan

@@ -262,7 +262,7 @@ class VllmEngine:
                 _skip_logprob_decoding(llm.output_processor)
                 await self._answer(llm.update_weight_version(self.stamp), _REPLY_SECONDS)
                 await self._answer(llm.collective_rpc("quorum_prepare_memory"), _REPLY_SECONDS)
-                await self._answer(llm.collective_rpc("quorum_enable_multi_step"), _REPLY_SECONDS)
+                await self._answer(llm.collective_rpc("quorum_prepare_model"), _REPLY_SECONDS)
                 # The first request takes seconds, so run one before the sampler reports that it is ready.
                 params = SamplingParams(
                     max_tokens=_WARM_UP_TOKENS, temperature=1.0, seed=0, logprobs=0, ignore_eos=True

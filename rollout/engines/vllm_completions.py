@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
+from quorum.text.reasoning import ALL_MARKERS
+from quorum.text.template_reasoning import reasoning_tokens
 from quorum.types import GroupRequest
-from quorum.utils.reasoning import ALL_MARKERS
-from quorum.utils.template_reasoning import reasoning_tokens
 
 from ..stop_strings import text_until_stop
 

@@ -14,9 +14,9 @@ from functools import lru_cache
 from typing import Any
 
 from quorum.errors import ConfigError, one_line
+from quorum.text.reasoning import split_reasoning
+from quorum.text.response_templates import parameter_schemas
 from quorum.types import Int32Array, ToolResult
-from quorum.utils.reasoning import split_reasoning
-from quorum.utils.response_templates import parameter_schemas
 from quorum.utils.strict_json import parse_json
 
 from .chat_parsers import Parser, candidate_parsers

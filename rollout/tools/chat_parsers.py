@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from quorum.utils.response_templates import BARE_JSON_CALL, FORMATS, parameter_schemas, parse_calls
+from quorum.text.response_templates import BARE_JSON_CALL, FORMATS, parameter_schemas, parse_calls
 from quorum.utils.strict_json import parse_json
 
 Calls = list[tuple[Any, Any]]

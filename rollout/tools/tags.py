@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from quorum.errors import ConfigError
+from quorum.text.response_templates import guess_type, parameter_schemas
 from quorum.types import Int32Array, ToolResult
-from quorum.utils.response_templates import guess_type, parameter_schemas
 from quorum.utils.strict_json import parse_json
 
 from ..stop_strings import first_stop

@@ -55,7 +55,7 @@ def report(path: Path, findings: list[Finding]) -> list[str]:
 def part_of(path: Path) -> str:
     """Return the entry of LAYERS that a source file belongs to."""
     parts = path.relative_to(ROOT).parts
-    if parts[0] == "quorum" and parts[1] in ("host", "sync", "types", "utils"):
+    if parts[0] == "quorum" and parts[1] in ("host", "sync", "text", "types", "utils"):
         return "quorum"
     is_nested = parts[0] == "orchestration" or (parts[0] == "quorum" and len(parts) > 2)
     return "/".join(parts[:2]) if is_nested or name(path) in LEVELS else parts[0]

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from quorum.utils.reasoning import Parts, split_reasoning
+from quorum.text.reasoning import Parts, split_reasoning
 
 _Extractor = TypeVar("_Extractor", bound=Callable[..., str | None])
 _TAG = "reasoning>"

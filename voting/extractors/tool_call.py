@@ -13,8 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from quorum.registry import Options
-from quorum.types import Declarations
-from quorum.utils.response_templates import (
+from quorum.text.response_templates import (
     FORMATS,
     find_format,
     has_parser,
@@ -22,6 +21,7 @@ from quorum.utils.response_templates import (
     parameter_schemas,
     parse_calls,
 )
+from quorum.types import Declarations
 from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING

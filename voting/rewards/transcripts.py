@@ -8,9 +8,9 @@ import re
 from typing import Any
 
 from quorum.errors import DataError
+from quorum.text.reasoning import ANALYSIS_CHANNEL, split_reasoning
+from quorum.text.response_templates import BARE_JSON_CALL
 from quorum.types import CallStatus, Completion, ToolResult
-from quorum.utils.reasoning import ANALYSIS_CHANNEL, split_reasoning
-from quorum.utils.response_templates import BARE_JSON_CALL
 
 Message = dict[str, Any]
 

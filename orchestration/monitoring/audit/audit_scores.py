@@ -19,8 +19,8 @@ import pyarrow as pa
 
 from quorum.data.ground_truth.references import References
 from quorum.stats import mean_interval, paired_difference
+from quorum.text.questions import question_of_row
 from quorum.types import Outcome, Role
-from quorum.utils.questions import question_of_row
 from quorum.utils.terminal import counted
 
 from ...records.group_table import read_file, row_groups

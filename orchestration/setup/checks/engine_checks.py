@@ -8,7 +8,7 @@ from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.answer_forms import requested_formats
 from quorum.errors import ConfigError
 from quorum.registry import built_in_name
-from quorum.utils.reasoning import MARKERS
+from quorum.text.reasoning import MARKERS
 
 
 def check_sampling(config: RunConfig, *, syncs_weights: bool) -> None:

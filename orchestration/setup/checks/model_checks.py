@@ -15,7 +15,7 @@ from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.learner.batching import needs_reference
 from quorum.learner.model.sampler_parity import PHIMOE_NAME, forces_transformers_backend, long_rope_threshold
 from quorum.rollout.engines import vision
-from quorum.utils.tokenizer import keeps_text
+from quorum.text.tokenizer import keeps_text
 
 from ...planning.kv_cache import has_recurrent_layers
 from ...planning.shape import read_model_config

@@ -11,9 +11,9 @@ from pathlib import Path
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import quantized_error, read_safetensors_header, weight_files
 from quorum.errors import DataError, join_names, one_line
+from quorum.text.tokenizer import find_model_file
 from quorum.utils.deadline import run_within
 from quorum.utils.hub import ping_hub
-from quorum.utils.tokenizer import find_model_file
 
 from ...planning.shape import build_on_meta_device, read_model_config
 

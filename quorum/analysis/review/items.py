@@ -21,7 +21,7 @@ from quorum.data.sources.identity import extractors_by_prompt
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 
-from ...utils.questions import question_of
+from ...text.questions import question_of
 from ..evaluation import voted_groups
 
 BASE = 0

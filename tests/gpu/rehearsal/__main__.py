@@ -16,6 +16,7 @@ from unittest import mock
 from quorum.bench.harness import BenchProcess
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
+from tests.support.defaults import DEFAULTS
 
 
 @dataclass(frozen=True)
@@ -24,16 +25,16 @@ class Learner:
 
     shape: str
     num_gpus: int
-    preset: str = "srt"
+    preset: str | None = "srt"
     must_use: dict[str, Any] = field(default_factory=dict)
-    """The ZeRO stage and the use of LoRA that `auto` must choose, so that the step covers them."""
+    """The ZeRO stage and the use of LoRA that Quorum must choose, so that the step covers them."""
 
 
 LEARNERS = {
     "qwen2.5-7b": Learner("qwen2.5-7b", 4),
     "qwen3-14b": Learner("qwen3-14b", 8),
-    "auto-zero2": Learner("qwen2.5-7b", 8, "auto", {"zero_stage": 2, "has_lora": False}),
-    "auto-lora": Learner("qwen2.5-7b", 1, "auto", {"zero_stage": 2, "has_lora": True}),
+    "auto-zero2": Learner("qwen2.5-7b", 8, None, {"zero_stage": 2, "has_lora": False}),
+    "auto-lora": Learner("qwen2.5-7b", 1, None, {"zero_stage": 2, "has_lora": True}),
 }
 BACKENDS = ("a100", "h100", "b200", "b200-toolkit")
 """The nodes for which vLLM's back ends are checked."""
@@ -114,7 +115,7 @@ def configure(learner: Learner, overrides: list[str]) -> RunConfig:
     from quorum.orchestration.setup.resolve import resolve
     from tests.gpu.rehearsal.update import GPU
 
-    if learner.preset != "auto":
+    if learner.preset is not None:
         return load_config(learner.preset, overrides=[f"learner.num_ranks={learner.num_gpus}", *overrides])
     machine = Machine.of(Hardware(gpus=learner.num_gpus, gpu_bytes=GPU.total_memory, device=DEVICES["h100"]))
     with tempfile.TemporaryDirectory() as directory:
@@ -125,7 +126,7 @@ def configure(learner: Learner, overrides: list[str]) -> RunConfig:
             f"rollout.max_completion_tokens={TOKENS}",
             f"rollout.completions_per_prompt={COMPLETIONS}",
         ]
-        return resolve("auto", [*workload, *overrides], machine).config
+        return resolve(DEFAULTS, [*workload, *overrides], machine).config
 
 
 def update(learner: Learner, overrides: list[str]) -> dict[str, Any]:

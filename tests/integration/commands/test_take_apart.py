@@ -29,6 +29,10 @@ def arguments(run: Path, data: Path, *overrides: str) -> list[str]:
     return plain_arguments(run, *sizes, *parts, *own, *overrides)
 
 
+AS_SAMPLED = "learner.importance.mode=off"
+"""The stored completions come from the same weights, so the update needs no off-policy correction."""
+
+
 @pytest.fixture(scope="module")
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("apart")
@@ -52,7 +56,7 @@ def runs(root: Path, data: Path, ordinary: Path) -> dict[str, Finished]:
     """Run a rollout-only job, delete the data, and run a train-only job on the stored rollouts."""
     modes = {
         "rolled": ["run.mode=rollout_only", "run.num_steps=2"],
-        "learned": ["run.mode=train_only", f"data.groups={root / 'rolled'}", "run.num_steps=1"],
+        "learned": ["run.mode=train_only", f"data.groups={root / 'rolled'}", "run.num_steps=1", AS_SAMPLED],
     }
     done = {}
     for name, overrides in modes.items():

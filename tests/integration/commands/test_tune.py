@@ -26,6 +26,7 @@ from quorum.orchestration.planning.shape import find_device
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.types import TrainingBatch
 from tests.support.builders import make_group, make_prompt, make_receipt, make_scored
+from tests.support.defaults import DEFAULTS
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
 from tests.support.published_models import shape_of
@@ -227,7 +228,7 @@ def test_cpu_candidates_stay_within_the_cluster():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("preset", ["auto", "replication"])
+@pytest.mark.parametrize("preset", [DEFAULTS, "replication"], ids=["defaults", "replication"])
 def test_training_with_the_printed_overrides_gets_the_candidate(tmp_path, preset):
     (tmp_path / "p.jsonl").write_text("\n".join(json.dumps({"prompt": f"1+{n}"}) for n in range(40)))
     words = [f"run.dir={tmp_path}/run", f"model.path={ROOT}/data/demo/base", f"data.train.0.path={tmp_path}/p.jsonl"]
@@ -244,7 +245,7 @@ def test_training_with_the_printed_overrides_gets_the_candidate(tmp_path, preset
 @pytest.mark.parametrize(("dtype", "is_allowed"), [("bfloat16", True), ("float16", False)])
 def test_lower_zero_stage_must_suit_dithering_at_the_default_precision(dtype, is_allowed):
     words = ["model.path=unused", "data.train.0.path=unused.jsonl", f"rollout.dtype={dtype}"]
-    space = replace(on_gpus(), base=load_run_config("auto", words), hardware=None)
+    space = replace(on_gpus(), base=load_run_config(DEFAULTS, words), hardware=None)
     assert space.allows(changed(space.base, {"learner.zero_stage": 1})) == is_allowed
 
 

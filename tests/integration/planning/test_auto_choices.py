@@ -26,6 +26,7 @@ from quorum.orchestration.setup.resolve import resolve
 from quorum.orchestration.setup.resume.config import with_defaults_of_run
 from quorum.voting import vote
 from quorum.voting.balance import MIN_GROUPS
+from tests.support.defaults import DEFAULTS
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
 from tests.support.own_gpu import own_gpu
@@ -69,7 +70,7 @@ def words_for(folder: Path, context: int = 256, template: str = "", terms: int =
     ],
 )
 def test_token_limits_fit_the_model_and_the_data(tmp_path, files, overrides, limits):
-    run = check_run("auto", [*words_for(tmp_path, **files), *overrides], None)
+    run = check_run(DEFAULTS, [*words_for(tmp_path, **files), *overrides], None)
     assert (run.config.data.max_prompt_tokens, run.config.rollout.max_completion_tokens) == limits
     assert len(run.checked.train.prompts) == 20
 
@@ -83,7 +84,7 @@ def test_token_limits_fit_the_model_and_the_data(tmp_path, files, overrides, lim
     ],
 )
 def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
-    config = check_run("auto", [*words_for(tmp_path, rows=5), *overrides], None).config
+    config = check_run(DEFAULTS, [*words_for(tmp_path, rows=5), *overrides], None).config
     assert (config.learner.learning_rate, config.voting.equivalence.name) == (rate, equivalence)
     assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (5, 8)
 
@@ -91,33 +92,33 @@ def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
 def test_options_of_plugins_cancel_no_choice(tmp_path):
     words = [*words_for(tmp_path), "voting.equivalence.options.ignore_case=true"]
     words.append("voting.extractor.options.solution_tags=false")
-    run = resolve("auto", words)
+    run = resolve(DEFAULTS, words)
     voting = run.config.voting
     assert (voting.equivalence.name, voting.equivalence.options) == ("value", {"ignore_case": True})
     assert voting.extractor.options == {"solution_tags": False}
-    assert with_defaults_of_run(load_config("auto", words), run.config, run.choices).voting == voting
+    assert with_defaults_of_run(load_config(DEFAULTS, words), run.config, run.choices).voting == voting
     RunDir.create(run.config, "hash", words).close()
-    assert resolve("auto", words, resume=tmp_path / "run").config.voting == voting
+    assert resolve(DEFAULTS, words, resume=tmp_path / "run").config.voting == voting
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_other_extractor_drops_the_chosen_option_in_any_order(tmp_path, order):
-    RunDir.create(resolve("auto", words_for(tmp_path)).config).close()
+    RunDir.create(resolve(DEFAULTS, words_for(tmp_path)).config).close()
     words = ["voting.extractor.name=label", "voting.extractor.options.classes=[a, b]"][::order]
     assert load_config(tmp_path / "run/config.yaml", words).voting.extractor.options == {"classes": ["a", "b"]}
 
 
 def test_resume_and_stored_configuration_choose_nothing_anew(tmp_path):
     words = words_for(tmp_path)
-    first = check_run("auto", words, None)
+    first = check_run(DEFAULTS, words, None)
     stored = changed(first.config, {"learner.learning_rate": 1e-6, "guard.patience_steps": 3})
     RunDir.create(stored, first.checked.prompts_hash, words).close()
-    for source, overrides in (("auto", words), (None, [])):
+    for source, overrides in ((DEFAULTS, words), (None, [])):
         resumed = check_run(source, overrides, stored.run_path)
         assert resumed.config.model_dump() == stored.model_dump() and not resumed.choices
     assert not check_run(stored.run_path / "config.yaml", [f"run.dir={tmp_path}/again"], None).choices
     assert not load_config(stored.run_path / "config.yaml", ["voting.extractor.name=boxed"]).voting.extractor.options
-    steered = check_run("auto", [*words, "learner.learning_rate=3e-6"], stored.run_path)
+    steered = check_run(DEFAULTS, [*words, "learner.learning_rate=3e-6"], stored.run_path)
     assert steered.stretch.changes == {"learner.learning_rate": (1e-6, 3e-6)}
 
 
@@ -135,7 +136,7 @@ def test_value_equivalence_merges_numbers_and_formulas_but_no_text():
 @pytest.mark.slow
 def test_balanced_vote_gets_the_batch_that_it_needs(tmp_path):
     voting = ["voting.rule=balanced", "voting.extractor={name: label, options: {classes: [a, b]}}"]
-    run = check_run("auto", [*words_for(tmp_path, rows=6), *voting], None)
+    run = check_run(DEFAULTS, [*words_for(tmp_path, rows=6), *voting], None)
     assert run.config.rollout.prompts_per_step == MIN_GROUPS
 
 
@@ -163,25 +164,27 @@ def use_gpu(monkeypatch, mib: int, host_gb: int, capability: float = 9.0) -> str
 def test_small_cpu_host_gets_lora_in_training_and_in_the_benchmark(tmp_path, monkeypatch):
     monkeypatch.setattr("quorum.orchestration.planning.capacity.memory_bytes", lambda: (24e9, 24e9))
     words = published(tmp_path, SMALL)
-    config = check_run("auto", words, None).config
+    config = check_run(DEFAULTS, words, None).config
     assert (config.learner.lora.rank, config.learner.learning_rate) == (16, 5e-5)
     sections = {"learner", "rollout", "data", "voting"}
     # A benchmark holds out no prompts, and has no pilot.
-    config = check_run("auto", [*words, "evaluation.data=[]"], purpose="preview").config
-    assert plan_layouts("auto", words, [])[0].config.model_dump(include=sections) == config.model_dump(include=sections)
+    config = check_run(DEFAULTS, [*words, "evaluation.data=[]"], purpose="preview").config
+    assert plan_layouts(DEFAULTS, words, [])[0].config.model_dump(include=sections) == config.model_dump(
+        include=sections
+    )
 
 
 @pytest.mark.slow
 def test_balanced_vote_keeps_the_usual_batch_on_a_large_gpu(tmp_path, monkeypatch):
     words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 81559, 256), "voting.rule=balanced"]
-    assert check_run("auto", [*words, "voting.extractor=choice"], None).config.rollout.prompts_per_step == 16
+    assert check_run(DEFAULTS, [*words, "voting.extractor=choice"], None).config.rollout.prompts_per_step == 16
 
 
 @pytest.mark.slow
 def test_small_gpu_gets_lora_as_a_choice_in_the_plan_and_as_advice(tmp_path, monkeypatch):
     words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 24564, 64)]
     room = Hardware(gpus=1, gpu_bytes=24564 << 20)
-    assert resolve("auto", words, Machine.of(room), with_pilot=True).choices == check_run("auto", words).choices
+    assert resolve(DEFAULTS, words, Machine.of(room), with_pilot=True).choices == check_run(DEFAULTS, words).choices
     with pytest.raises(ResourceError, match=r"rank=16 learner.learning_rate=5e-05.*offload") as refused:
         check_run("replication", words, None)
     check_run("replication", words + str(refused.value).partition("LoRA (")[2].partition(")")[0].split(), None)
@@ -222,13 +225,13 @@ def test_missing_packages_with_one_fix_are_one_problem(tmp_path, monkeypatch):
     missing = [Check(name, "missing", "not installed", "quorum install") for name in ("ray", "vllm")]
     monkeypatch.setattr(preflight, "blocking_problems", lambda *_: missing)
     with pytest.raises(ResourceError, match=r"^This machine .* ray: not installed, vllm: not installed; fix: quorum"):
-        check_run("auto", words_for(tmp_path), None)
+        check_run(DEFAULTS, words_for(tmp_path), None)
 
 
 @pytest.mark.parametrize(("num_steps", "schedule"), [(20, (100, 20)), (1000, (0, 31.25))])
 def test_a_short_run_evaluates_fewer_prompts_less_often(tmp_path, num_steps, schedule):
     words = [*words_for(tmp_path, rows=150), f"evaluation.data.0.path={tmp_path}/p.jsonl", f"run.num_steps={num_steps}"]
-    run = check_run("auto", words, None)
+    run = check_run(DEFAULTS, words, None)
     assert (run.config.evaluation.max_prompts, run.config.evaluation.doubling_from) == schedule
     assert run.config.selects_model
 
@@ -246,11 +249,11 @@ def test_a_driver_without_gpus_takes_the_layout_from_the_nodes(tmp_path, monkeyp
     monkeypatch.setattr("quorum.orchestration.planning.disk.free_bytes", lambda _: 1e15)
     words = [*published(tmp_path, "Qwen/Qwen2.5-Math-7B"), "cluster.device=auto", "cluster.address=auto"]
     words.append("rollout.max_completion_tokens=3072")
-    run = check_run("auto", words, None)
+    run = check_run(DEFAULTS, words, None)
     assert [one.tensor_parallel_size for one in run.checked.plan.samplers] == [width] * (8 // width)
     assert [one.value for one in run.choices if one.setting == "rollout.num_samplers"] == [8 // width]
     assert "tensor_parallel_size" not in str(run.checked.notes)
-    assert plan_layouts("auto", words, [8])[0].config.learner.num_ranks == 8, "--samplers counts single GPUs"
+    assert plan_layouts(DEFAULTS, words, [8])[0].config.learner.num_ranks == 8, "--samplers counts single GPUs"
 
 
 def use_node(monkeypatch, gpus) -> str:
@@ -271,8 +274,8 @@ def use_node(monkeypatch, gpus) -> str:
 def test_benchmarked_sampler_counts_get_the_placement_that_fits(tmp_path, monkeypatch, model, mib, given, expected):
     node = use_node(monkeypatch, [Gpu("A100", "", f"{mib} MiB", 8.0, None, 8, True)] * 8)
     words = [*published(tmp_path, model), node, *given]
-    [layout] = plan_layouts("auto", words, [2])
-    for config in (layout.config, load_config("auto", [*words, *layout.overrides])):
+    [layout] = plan_layouts(DEFAULTS, words, [2])
+    for config in (layout.config, load_config(DEFAULTS, [*words, *layout.overrides])):
         assert (config.rollout.tensor_parallel_size, config.learner.num_ranks) == expected
 
 
@@ -280,7 +283,7 @@ def test_benchmarked_sampler_counts_get_the_placement_that_fits(tmp_path, monkey
 @pytest.mark.parametrize(("linked", "speed"), [(2, 450e9), (1, 64e9), (None, 450e9)])
 def test_only_a_topology_without_nvlink_overrules_the_data_sheet(tmp_path, monkeypatch, linked, speed):
     own_gpu(tmp_path / "bin", monkeypatch, count=2, linked=linked)
-    run = check_run("auto", [*published(tmp_path, SMALL), use_node(monkeypatch, cuda_devices())], None)
+    run = check_run(DEFAULTS, [*published(tmp_path, SMALL), use_node(monkeypatch, cuda_devices())], None)
     limit = memory_limit(run.config, run.checked.plan, run.checked.model, 8, run.checked.gpus)
     assert limit.hardware.link_between(2) == speed
 
@@ -291,7 +294,7 @@ def test_a_benchmark_whose_wide_samplers_fail_names_the_setting(tmp_path, monkey
         raise ResourceError("The engine cannot split the model.")
 
     node = use_node(monkeypatch, [Gpu("H100", "", "81559 MiB", 9.0, None, 8, True)] * 8)
-    [layout] = plan_layouts("auto", [*published(tmp_path, "Qwen/Qwen2.5-Math-7B"), node], [])
+    [layout] = plan_layouts(DEFAULTS, [*published(tmp_path, "Qwen/Qwen2.5-Math-7B"), node], [])
     with pytest.raises(ResourceError, match=r"try rollout\.tensor_parallel_size=1"), training_loop(layout.config, fail):
         pass
 
@@ -300,21 +303,21 @@ def test_a_benchmark_whose_wide_samplers_fail_names_the_setting(tmp_path, monkey
 def test_a_users_zero_stage_is_checked_against_the_default_precision(tmp_path, monkeypatch):
     words = [*words_for(tmp_path), use_gpu(monkeypatch, 81559, 128), "rollout.dtype=float16", "learner.zero_stage=1"]
     with pytest.raises(ConfigError, match="would leave random offsets"):
-        check_run("auto", [*words, "learner.dither=true"], None)
-    assert not check_run("auto", words, None).config.learner.dither
+        check_run(DEFAULTS, [*words, "learner.dither=true"], None)
+    assert not check_run(DEFAULTS, words, None).config.learner.dither
 
 
 def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
     words, file = words_for(tmp_path), tmp_path / "my.yaml"
-    file.write_text("extends: auto")
+    file.write_text("run: {dir: unused}")
     first = check_run(file, words)
     stored = changed(first.config, {"learner.max_update_kl": 0.5, "learner.skip.zero_gradient": False})
     RunDir.create(stored, first.checked.prompts_hash, words).close()
-    for source in (file, "auto", load_config(file, words)):
+    for source in (file, DEFAULTS, load_config(file, words)):
         assert resolve(source, resume=stored.run_path).config.model_dump() == stored.model_dump()
     todays = first.config.learner.max_update_kl
-    file.write_text(f"extends: auto\nlearner: {{max_update_kl: {todays}}}")
-    for source, overrides in ((file, []), ("auto", [f"learner.max_update_kl={todays}"])):
+    file.write_text(f"run: {{dir: unused}}\nlearner: {{max_update_kl: {todays}}}")
+    for source, overrides in ((file, []), (DEFAULTS, [f"learner.max_update_kl={todays}"])):
         assert resolve(source, overrides, resume=stored.run_path).config.learner.max_update_kl == todays
 
 
@@ -322,14 +325,14 @@ def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
 def test_the_upper_limit_needs_room_in_the_kv_cache(tmp_path, monkeypatch):
     """The model needs 56 KiB per token, so this cache holds 1,685 tokens."""
     monkeypatch.setattr("quorum.orchestration.planning.capacity.memory_bytes", lambda: (99e9, 99e9))
-    run = resolve("auto", [*published(tmp_path, SMALL), "cluster.kv_cache_gib=0.09"], with_pilot=True)
+    run = resolve(DEFAULTS, [*published(tmp_path, SMALL), "cluster.kv_cache_gib=0.09"], with_pilot=True)
     assert run.config.max_model_len == 1024 + 512
 
 
 def test_training_on_stored_groups_takes_their_limit(tmp_path):
     words = words_for(tmp_path)
-    source = resolve("auto", [*words, f"run.dir={tmp_path}/source", "rollout.max_completion_tokens=24"]).config
+    source = resolve(DEFAULTS, [*words, f"run.dir={tmp_path}/source", "rollout.max_completion_tokens=24"]).config
     RunDir.create(source, "hash").close()
     (source.run_path / "groups").mkdir(exist_ok=True)
-    run = resolve("auto", [*words, "run.mode=train_only", f"data.groups={source.run_path}", "evaluation.data=[]"])
+    run = resolve(DEFAULTS, [*words, "run.mode=train_only", f"data.groups={source.run_path}", "evaluation.data=[]"])
     assert run.config.rollout.max_completion_tokens == 24

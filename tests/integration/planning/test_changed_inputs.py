@@ -19,6 +19,7 @@ from quorum.orchestration.records.evaluation_identity import record_evaluation_s
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.resume import changed_data
+from tests.support.defaults import DEFAULTS
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
 
@@ -73,7 +74,9 @@ def resumed(*words, source=None):
     return check_run(source, words, RUN)
 
 
-@pytest.mark.parametrize(("preset", "given"), [("auto", []), *others(("demo", []), ("demo", ["model.revision=main"]))])
+@pytest.mark.parametrize(
+    ("preset", "given"), [(DEFAULTS, []), *others(("demo", []), ("demo", ["model.revision=main"]))]
+)
 def test_run_keeps_the_commit_that_it_started_with(preset, given, capsys):
     snapshot = publish(BASE, FIRST)
     train(preset, [*words_for("acme/adder"), *given], dry_run=True)
@@ -92,14 +95,14 @@ def test_run_keeps_the_commit_that_it_started_with(preset, given, capsys):
 
 def test_older_run_may_name_its_commit_and_then_keeps_it():
     snapshot = publish(BASE, FIRST)
-    start("auto", words_for("acme/adder"))
+    start(DEFAULTS, words_for("acme/adder"))
     (RUN / "inputs.json").unlink()
     (RUN / "config.yaml").write_text((RUN / "config.yaml").read_text().replace(FIRST, "null"))
     publish(OTHER, SECOND)
     assert f"will keep to {SECOND}" in str(resumed().resume_notes)
     assert resumed(f"model.path={snapshot}").inputs.models["model.path"].commit == FIRST
     start(None, [f"model.revision={FIRST}"], RUN)
-    assert stored_config(RUN).model.revision == resumed(source="auto").config.model.revision == FIRST
+    assert stored_config(RUN).model.revision == resumed(source=DEFAULTS).config.model.revision == FIRST
 
 
 @pytest.mark.parametrize(
@@ -108,7 +111,7 @@ def test_older_run_may_name_its_commit_and_then_keeps_it():
 )
 def test_overwritten_folder_is_refused_but_a_copy_of_the_original_resumes(setting, given):
     shutil.copytree(BASE, "named")
-    start("auto", [*words_for("base"), *given, f"{setting}=named"])
+    start(DEFAULTS, [*words_for("base"), *given, f"{setting}=named"])
     weights = load_file("named/model.safetensors")
     weights["model.norm.weight"][3] += 1
     save_file(weights, "named/model.safetensors", metadata={"format": "pt"})
@@ -134,7 +137,7 @@ def test_fingerprint_ignores_the_files_of_the_tensors_and_reads_all_of_them(monk
 
 
 def test_other_held_out_prompts_announce_a_second_curve(monkeypatch):
-    start("auto", words_for("base"))
+    start(DEFAULTS, words_for("base"))
     record_evaluation_settings(RUN, 0, resumed().checked.evaluation.prompts, how=None)
     monkeypatch.setattr(changed_data, "checkpoint_steps", lambda path: [2])
     assert "held-out" not in str(resumed().resume_notes)
@@ -144,7 +147,7 @@ def test_other_held_out_prompts_announce_a_second_curve(monkeypatch):
 
 
 def test_changed_training_labels_are_announced_once():
-    start("auto", [*words_for("base"), "voting.labels=ground_truth"])
+    start(DEFAULTS, [*words_for("base"), "voting.labels=ground_truth"])
     assert "have changed" not in str(resumed().checked.notes)
     write_sums("train.jsonl", range(30), error=1)
     assert "labels that voting.labels supplies have changed" in str(resumed().checked.notes)
@@ -160,7 +163,7 @@ def test_dry_run_names_the_labels_and_warns_of_few_answers_records_and_a_long_wa
         rows.append({"prompt": "2 + 2", "answer": "4"})  # Without a readable answer, the run is refused.
         Path("train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     words = ["voting.labels=ground_truth", "run.num_steps=5", "learner.updates_per_step=2"]
-    train("auto", [*words_for("base"), *words, f"learner.warmup_steps={10 + is_faulty}"], dry_run=True)
+    train(DEFAULTS, [*words_for("base"), *words, f"learner.warmup_steps={10 + is_faulty}"], dry_run=True)
     text = capsys.readouterr().out + caplog.text
     assert "on ground-truth answers" in text and "10 updates at" in text and "secret" not in text
     for warning in ("With fewer than 10 answers", "record with the fields solution_text,", "the run's 10 updates"):

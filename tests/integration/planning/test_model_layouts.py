@@ -18,7 +18,7 @@ from quorum.learner.sync.export import write_model
 from quorum.orchestration.setup.checks import weight_checks
 from quorum.orchestration.setup.checks.model_checks import check_round_trip, check_weights
 from quorum.orchestration.setup.inputs import load_run_prompts
-from quorum.utils.tokenizer import keeps_text
+from quorum.text.tokenizer import keeps_text
 from tests.support.families import FAMILIES, SPECIAL_FAMILIES, save_family
 from tests.support.kinds import others
 from tests.support.layouts import LAYOUTS, QUESTION, edit_json, save_layout

@@ -14,6 +14,7 @@ from quorum.orchestration.records.choice_files import append_choices
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.resolve import resolve
+from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.machines import gpus_of, inputs_for, use_cluster, use_machine
 
@@ -47,17 +48,17 @@ def on(tmp_path_factory, monkeypatch):
     [(16, [], 32), *others((1, [], 16), (8, [], 16), (13, [], 26), (256, [], 512), (2, ASYNC, 16), (256, ASYNC, 512))],
 )
 def test_layout_and_batch_follow_from_the_number_of_gpus(on, gpus, given, prompts):
-    config = resolve("auto", [*on(h100s(256), SMALL), f"cluster.num_gpus={gpus}", *given]).config
+    config = resolve(DEFAULTS, [*on(h100s(256), SMALL), f"cluster.num_gpus={gpus}", *given]).config
     per_update = config.rollout.prompts_per_step / config.learner.updates_per_step
     assert (num_gpus(config), per_update, config.cluster.colocate) == (gpus, prompts, not given)
 
 
 @pytest.mark.slow
 def test_without_the_option_a_run_names_the_unused_gpus_and_the_number_for_full_training(on, capsys):
-    train("auto", on(h100s(64), LARGE), dry_run=True)
+    train(DEFAULTS, on(h100s(64), LARGE), dry_run=True)
     text = capsys.readouterr().out
     assert "leaves 56 unused. To use all, pass --gpus 64" in text and "it would with --gpus 16" in text
-    train("auto", on(h100s(64), LARGE), dry_run=True, gpus=16)
+    train(DEFAULTS, on(h100s(64), LARGE), dry_run=True, gpus=16)
     text = capsys.readouterr().out
     assert "learner.lora.rank=" not in text
     assert "3.56 passes over the data" in text, "100 steps of 32 prompts, and 900 prompts that are not held out"
@@ -73,7 +74,7 @@ def test_without_the_option_a_run_names_the_unused_gpus_and_the_number_for_full_
 )
 def test_impossible_number_is_refused(on, given, message):
     with pytest.raises(ResourceError, match=message):
-        check_run("auto", [*on(h100s(1), SMALL), *given])
+        check_run(DEFAULTS, [*on(h100s(1), SMALL), *given])
 
 
 @pytest.mark.parametrize(
@@ -90,16 +91,18 @@ def test_resume_on_more_gpus_changes_only_an_automatic_layout(on, tmp_path, give
 @pytest.mark.slow
 def test_autoscaling_cluster_is_fitted_to_its_existing_nodes(on):
     def chosen(existing, *given):
-        return resolve("auto", [*on(h100s(existing)), "cluster.num_gpus=16", *given]).config
+        return resolve(DEFAULTS, [*on(h100s(existing)), "cluster.num_gpus=16", *given]).config
 
     assert chosen(8, *GROWING).learner == chosen(16, *GROWING).learner == chosen(16).learner
     assert chosen(0, *GROWING).learner.gradient_checkpointing
-    labelled = resolve("auto", [*on(gpus_of("L4", 23034, 1)), *GROWING, "cluster.learner_labels={pool: large}"]).config
+    labelled = resolve(
+        DEFAULTS, [*on(gpus_of("L4", 23034, 1)), *GROWING, "cluster.learner_labels={pool: large}"]
+    ).config
     assert labelled.learner.gradient_checkpointing and not labelled.learner.lora.rank
     too_large = [*GROWING, "cluster.num_gpus=16", "learner.zero_stage=0", "learner.lora.rank=0"]
     with pytest.raises(ResourceError, match="does not fit on GPUs"):
-        check_run("auto", [*on(h100s(16)), *too_large])
-    assert "only if new nodes" in str(check_run("auto", [*on(h100s(8)), *too_large]).checked.notes)
+        check_run(DEFAULTS, [*on(h100s(16)), *too_large])
+    assert "only if new nodes" in str(check_run(DEFAULTS, [*on(h100s(8)), *too_large]).checked.notes)
 
 
 @pytest.mark.slow
@@ -107,11 +110,11 @@ def test_autoscaling_cluster_is_fitted_to_its_existing_nodes(on):
 def test_pods_without_rdma_reduce_gradients_only_once_per_update(on, has_rdma):
     pods = [replace(gpu, gpus_on_host=4) for gpu in gpus_of("A100", 81920, 8, has_rdma=has_rdma)]
     words = [*on(pods, SMALL), "rollout.prompts_per_step=64", "rollout.max_completion_tokens=3072"]
-    assert (resolve("auto", words).config.learner.zero_stage >= 2) == has_rdma
+    assert (resolve(DEFAULTS, words).config.learner.zero_stage >= 2) == has_rdma
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("preset", "given"), [("auto", []), ("auto", ASYNC), ("srt", [])])
+@pytest.mark.parametrize(("preset", "given"), [(DEFAULTS, []), (DEFAULTS, ASYNC), ("srt", [])])
 @pytest.mark.parametrize(
     ("model", "device", "mib", "gpus", "network"),
     [
@@ -137,7 +140,7 @@ def test_plan_and_dry_run_choose_the_same(on, capsys, preset, given, model, devi
 @pytest.mark.slow
 def test_planned_rate_grows_with_the_gpus(on, capsys):
     def rate(gpus):
-        plan("auto", on([]), gpus=gpus, as_json=True)
+        plan(DEFAULTS, on([]), gpus=gpus, as_json=True)
         return json.loads(capsys.readouterr().out)["configured"]["prompts_per_hour"]
 
     assert rate(64) >= 7 * rate(8)
@@ -146,22 +149,22 @@ def test_planned_rate_grows_with_the_gpus(on, capsys):
 @pytest.mark.slow
 def test_lora_for_a_mixture_says_that_the_experts_stay_frozen_and_its_advice_works(on, capsys):
     mixture = "Qwen3-30B-A3B"
-    train("auto", on(h100s(64), mixture), dry_run=True)
+    train(DEFAULTS, on(h100s(64), mixture), dry_run=True)
     text = " ".join(capsys.readouterr().out.split())
     offload = "learner.lora.rank=0 learner.offload=optimizer"
     said = re.search(rf"\(95% of the weights\) stay frozen. .* need --gpus (\d+), or {offload} with ([\d,]+) GB", text)
     assert said, text
     gpus, host_gb = (int(number.replace(",", "")) for number in said.groups())
-    on_more_gpus = resolve("auto", [*on(h100s(64), mixture), f"cluster.num_gpus={gpus}"]).config.learner
+    on_more_gpus = resolve(DEFAULTS, [*on(h100s(64), mixture), f"cluster.num_gpus={gpus}"]).config.learner
     assert (on_more_gpus.lora.rank, on_more_gpus.offload) == (0, "none")
-    train("auto", [*on(h100s_with_host(host_gb), mixture), *offload.split()], dry_run=True)
+    train(DEFAULTS, [*on(h100s_with_host(host_gb), mixture), *offload.split()], dry_run=True)
     with pytest.raises(ResourceError, match="host memory"):
-        train("auto", [*on(h100s_with_host(0.9 * host_gb), mixture), *offload.split()], dry_run=True)
+        train(DEFAULTS, [*on(h100s_with_host(0.9 * host_gb), mixture), *offload.split()], dry_run=True)
 
 
 @pytest.mark.slow
 def test_lora_for_a_mixture_on_cpus_states_the_memory_of_full_training(tmp_path, monkeypatch, capsys):
     use_machine(monkeypatch, host_bytes=400e9)
-    train("auto", inputs_for(tmp_path, "Qwen3-30B-A3B"), dry_run=True)
+    train(DEFAULTS, inputs_for(tmp_path, "Qwen3-30B-A3B"), dry_run=True)
     text = " ".join(capsys.readouterr().out.split())
     assert "stay frozen. Full training would need at least 489 GB for the weights" in text, "16 bytes per weight"

@@ -16,6 +16,7 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.resolve import resolve
+from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.machines import gpus_of, inputs_for, use_machine
 
@@ -41,7 +42,7 @@ class Runs:
             pass
         return stored_config(self.path)
 
-    def start(self, *words, count=8, preset="auto"):
+    def start(self, *words, count=8, preset=DEFAULTS):
         self.use(count)
         return self.train(preset, [*self.words, *words])
 
@@ -77,7 +78,7 @@ def test_resume_uses_all_given_gpus_and_keeps_the_training(runs, is_older):
     if is_older:
         runs.make_older()
     assert not runs.resolved(8).choices
-    for count, words, source in ((6, ["cluster.num_gpus=6"], None), (4, [], "auto"), (2, [], None)):
+    for count, words, source in ((6, ["cluster.num_gpus=6"], None), (4, [], DEFAULTS), (2, [], None)):
         config = runs.resolved(count, *words, source=source).config
         assert num_gpus(config) == count and not identity_differences(first, config)
         assert not any("may not fit" in note for note in check_run(source, words, runs.path).checked.notes)

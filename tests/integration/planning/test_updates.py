@@ -11,6 +11,7 @@ from quorum.configs.schema import EvaluationSection, doubling_steps
 from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.updates import updates_advice
 from quorum.orchestration.setup.resolve import resolve
+from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.machines import gpus_of, inputs_for, use_cluster, use_machine
 from tests.unit.docs.pages import ROOT, blocks
@@ -39,7 +40,7 @@ def totals(config):
 @pytest.mark.parametrize("k", [16, *others(2, 3, 4, 5, 6, 7, 8)])
 def test_four_updates_keep_the_totals(words, k):
     words.append(f"rollout.completions_per_prompt={k}")
-    four, one = resolve("auto", words).config, resolve("auto", [*words, ONE_UPDATE]).config
+    four, one = resolve(DEFAULTS, words).config, resolve(DEFAULTS, [*words, ONE_UPDATE]).config
     assert (four.learner.updates_per_step, four.run.num_steps, one.run.num_steps) == (4, 25, 100)
     assert totals(four) == totals(one)
 
@@ -57,7 +58,7 @@ def test_four_updates_keep_the_totals(words, k):
     ],
 )
 def test_settings_that_depend_on_the_step_keep_one_update(words, given):
-    config = resolve("auto", [*words, given]).config
+    config = resolve(DEFAULTS, [*words, given]).config
     assert (config.learner.updates_per_step, config.run.num_steps, config.rollout.prompts_per_step) == (1, 100, 16)
 
 
@@ -77,7 +78,7 @@ def test_settings_that_depend_on_the_step_keep_one_update(words, given):
     ],
 )
 def test_checkpoints_and_profiles_keep_the_most_updates_that_reach_their_steps(words, name, value, updates):
-    config = resolve("auto", [*words, f"{name}={json.dumps(value)}"]).config
+    config = resolve(DEFAULTS, [*words, f"{name}={json.dumps(value)}"]).config
     assert (config.learner.updates_per_step, config.run.num_steps) == (updates, 100 // updates)
     assert attrgetter(name)(config) == value
 
@@ -100,10 +101,10 @@ def test_checkpoints_and_profiles_keep_the_most_updates_that_reach_their_steps(w
 )
 def test_advice_names_the_equivalent_with_four_updates(words, given, name, converted):
     words += given.split()
-    slow = resolve("auto", words)
+    slow = resolve(DEFAULTS, words)
     advice = updates_advice(Draft(slow.config, slow.machine), 1000)
     overrides = advice.partition("For 100 updates, set ")[2].split()
-    fast = resolve("auto", [*words, *overrides])
+    fast = resolve(DEFAULTS, [*words, *overrides])
     assert (fast.config.learner.updates_per_step, fast.config.run.num_steps) == (4, 25)
     assert attrgetter(name)(fast.config) == converted
     assert updates_advice(Draft(fast.config, fast.machine), 1000) is None
@@ -112,14 +113,14 @@ def test_advice_names_the_equivalent_with_four_updates(words, given, name, conve
 @pytest.mark.slow
 @pytest.mark.parametrize(("rows", "updates"), [(30, 1), (60, 2), (100, 4)])
 def test_rollout_takes_no_prompt_twice(words, rows, updates):
-    assert resolve("auto", [*words, f"data.train.0.size={rows}"]).config.learner.updates_per_step == updates
+    assert resolve(DEFAULTS, [*words, f"data.train.0.size={rows}"]).config.learner.updates_per_step == updates
 
 
 @pytest.mark.slow
 def test_dry_run_gives_the_gain_and_settings_that_work(words, capsys):
-    train("auto", [*words, "run.num_steps=40"], dry_run=True)
+    train(DEFAULTS, [*words, "run.num_steps=40"], dry_run=True)
     [line] = [line for line in capsys.readouterr().out.splitlines() if "4 updates per rollout would train" in line]
-    config = resolve("auto", [*words, *line.partition("For 40 updates, set ")[2].split()]).config
+    config = resolve(DEFAULTS, [*words, *line.partition("For 40 updates, set ")[2].split()]).config
     assert (config.run.num_steps, config.learner.updates_per_step, config.rollout.prompts_per_step) == (10, 4, 64)
 
 
@@ -142,7 +143,7 @@ def test_interval_can_have_a_fraction():
 @pytest.mark.parametrize("model", [SMALL, SEVEN_B])
 def test_simulated_run_on_eight_gpus_is_faster(tmp_path, capsys, model):
     def seconds(*given):
-        plan("auto", [*inputs_for(tmp_path, model), *given], gpus=8, mean_tokens=400, as_json=True)
+        plan(DEFAULTS, [*inputs_for(tmp_path, model), *given], gpus=8, mean_tokens=400, as_json=True)
         return json.loads(capsys.readouterr().out)["run_seconds"]["total"]
 
     assert seconds(ONE_UPDATE) >= 1.5 * seconds()

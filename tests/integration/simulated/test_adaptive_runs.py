@@ -199,7 +199,7 @@ def test_train_only_repeats_the_batches_of_a_run_with_skipped_prompts(tmp_path, 
     run = simulation.run(tmp_path / "adaptive", *settings)
     assert any(row.end_state is EndState.SKIPPED and row.step < NUM_STEPS - 2 for row in read_ledger(run))
     weights, simulation.weights = simulation.weights, {}
-    settings += ("run.mode=train_only", f"data.groups={run}")
+    settings += ("run.mode=train_only", f"data.groups={run}", "learner.importance.mode=off")
     again = simulation.run(tmp_path / "again", *settings)
     assert simulation.weights == weights
     before, after = ([(row.step, row.prompt_id, row.reward_hash) for row in read_ledger(one)] for one in (run, again))

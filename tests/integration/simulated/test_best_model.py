@@ -19,6 +19,7 @@ from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.types import Role
 from tests.simulation.gpu_node import SimulatedEngine, SimulatedRank
 from tests.simulation.settings import SMALL, node_of, overrides_for
+from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
@@ -80,7 +81,7 @@ def run(tmp_path, monkeypatch):
         words += ["checkpoint.keep=1", "learner.skip.zero_gradient=false"]
         words += ["voting.equivalence=exact", "report.tensorboard=false", f"report.audit={truth is not None}"]
         with node_of(SMALL, "h100", 1).running():
-            return train("auto", [*words, *overrides], live=False, resume=True, callbacks=[stop])
+            return train(DEFAULTS, [*words, *overrides], live=False, resume=True, callbacks=[stop])
 
     return run
 

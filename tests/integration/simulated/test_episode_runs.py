@@ -127,7 +127,9 @@ def test_adaptive_sampling_joins_waves_of_episodes(colocated, tmp_path):
 
 @pytest.mark.slow
 def test_stored_episodes_can_be_trained_on_again(colocated, tmp_path):
-    assert hashes(run(tmp_path, "run.mode=train_only", f"data.groups={colocated}")) == hashes(colocated)
+    assert hashes(
+        run(tmp_path, "run.mode=train_only", f"data.groups={colocated}", "learner.importance.mode=off")
+    ) == hashes(colocated)
 
 
 @pytest.mark.slow

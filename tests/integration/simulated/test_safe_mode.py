@@ -22,6 +22,7 @@ from quorum.orchestration.setup.checked_run import check_run
 from quorum.rollout.engines.vllm_options import engine_arguments
 from tests.simulation.gpu_node import GpuNode, SimulatedConnection, SimulatedRank, SimulatedSampler, SimulatedVllm
 from tests.simulation.settings import NO_GUARD, SEVEN_B, SMALL, node_of, overrides_for
+from tests.support.defaults import DEFAULTS
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
@@ -337,9 +338,9 @@ def test_auto_drops_its_tensor_parallelism_after_a_failure_and_a_resume_keeps_th
             raise ResourceError(ILLEGAL_ACCESS if event == "generate" else "ValueError: cannot split the model")
 
     trial = Trial(tmp_path, fault, SEVEN_B, ("h100", 4))
-    assert trial.train(preset="auto").num_steps == 2
+    assert trial.train(preset=DEFAULTS).num_steps == 2
     assert any("tensor_parallel_size=1 rollout.num_samplers=4" in line for line in trial.warnings)
-    assert trial.resume("run.num_steps=3", preset="auto").num_steps == 3
+    assert trial.resume("run.num_steps=3", preset=DEFAULTS).num_steps == 3
     assert [one.tensor_parallel_size for one in trial.node.plan.samplers] == [1] * 4
     assert trial.has_cuda_graphs and not trial.is_safe and trial.node.failures == []
     with pytest.raises(QuorumError):  # A user's value is never replaced.

@@ -7,6 +7,7 @@ import pytest
 from quorum.api import train
 from tests.simulation.gpu_node import GpuNode, SimulatedRank
 from tests.simulation.settings import SEVEN_B, SMALL, node_of
+from tests.support.defaults import DEFAULTS
 from tests.support.machines import gpus_of, inputs_for, use_cluster
 from tests.support.published_models import shape_of
 
@@ -16,7 +17,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600), pyt
 def finish(node, folder, model, *overrides):
     words = [*inputs_for(folder, model), f"cluster.num_gpus={len(node.gpus)}", "run.num_steps=2", *overrides]
     with node.running():
-        assert train("auto", words, live=False).num_steps == 2
+        assert train(DEFAULTS, words, live=False).num_steps == 2
     assert node.failures == [] and not node.config.is_safe and "update" in node.events
     assert node.plan.total_gpus == len(node.gpus)
 

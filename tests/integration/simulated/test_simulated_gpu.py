@@ -18,6 +18,7 @@ from quorum.rollout.engines.fake import FakeEngine
 from quorum.utils.progress import Task, open_tasks
 from tests.simulation.gpu_node import GpuNode, SimulatedEngine, SimulatedSampler
 from tests.simulation.settings import NO_GUARD, NUM_STEPS, SEVEN_B, SMALL, Faults, node_of, overrides_for
+from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.published_models import shape_of, sizes_of
 
@@ -28,7 +29,7 @@ def distinct_gpu_presets() -> list[str]:
     """Return the GPU presets, with only one of those that differ in nothing that affects memory."""
     found = {}
     for name in preset_names():
-        if name in ("auto", "stable", "replication") or (config := load_config(name)).cluster.device != "cuda":
+        if name == "replication" or (config := load_config(name)).cluster.device != "cuda":
             continue
         learner = config.learner.model_dump(exclude={"learning_rate", "schedule", "warmup_steps", "decay_updates"})
         learner["kl"]["coefficient"] = bool(learner["kl"]["coefficient"])
@@ -173,7 +174,7 @@ def test_auto_finishes_without_overrides(tmp_path, model, name, mib, num_gpus, h
     if "Qwen3" in model:
         (tmp_path / "model/chat_template.jinja").write_text("{{ messages[-1].content }}<think>")
     with node.running():
-        assert train("auto", words, live=False).num_steps == NUM_STEPS
+        assert train(DEFAULTS, words, live=False).num_steps == NUM_STEPS
     config = load_config(tmp_path / "run/config.yaml")
     assert node.failures == [] and config.learner.offload == "none"
     assert (config.learner.lora.rank, config.learner.learning_rate) == (rank, 5e-5 if rank else 2e-6)
@@ -190,7 +191,7 @@ def train_mixture(folder: Path, model: str, num_gpus: int, host_gb: float, *over
     inputs = ("run.", "model.", "data.", "evaluation.data", "report.")
     words = [word for word in overrides_for(folder, load_config("srt"), model) if word.startswith(inputs)]
     with node.running():
-        assert train("auto", [*words, f"cluster.num_gpus={num_gpus}", *overrides], live=False).num_steps == NUM_STEPS
+        assert train(DEFAULTS, [*words, f"cluster.num_gpus={num_gpus}", *overrides], live=False).num_steps == NUM_STEPS
     return node
 
 

@@ -21,6 +21,7 @@ import pytest
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.types import EndState
+from tests.support.defaults import DEFAULTS
 from tests.support.integration.chaos import TITLES, processes
 from tests.support.integration.exact_runs import data_folder
 from tests.support.integration.newest_python import newest_python
@@ -51,7 +52,7 @@ def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     path = tmp_path_factory.mktemp("auto") / "run"
     began = time.monotonic()
     process = start(
-        *("train", "auto", "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
+        *("train", DEFAULTS, "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
         *(f"run.dir={path}", f"run.num_steps={STEPS}", f"rollout.prompts_per_step={PROMPTS}"),
         *("data.max_prompt_tokens=24", "rollout.max_completion_tokens=24", "rollout.completions_per_prompt=8"),
         *("rollout.num_samplers=1", "learner.num_ranks=1", "cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1"),
@@ -108,7 +109,7 @@ def test_a_ruined_run_stops_and_exports_the_exact_base_model(tmp_path: Path) -> 
     from safetensors.torch import load_file
 
     done = quorum(
-        *("train", "auto", "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
+        *("train", DEFAULTS, "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
         *(f"run.dir={tmp_path / 'run'}", "run.num_steps=3", "evaluation.every_steps=1"),
         f"evaluation.data=[{{path: {data_folder() / 'test.jsonl'}}}]",
         *("rollout.max_completion_tokens=24", "learner.learning_rate=0.05", "learner.max_update_kl=null"),

@@ -88,8 +88,6 @@ def errors_after_update(name: str, dtype: str, directory: Path, **sizes: Any) ->
     with torch.no_grad():
         for parameter in model.parameters():  # A copy that the engine derived from the old weights would now be wrong.
             parameter.copy_((parameter + torch.randn_like(parameter) * 0.02).to(getattr(torch, dtype)))
-        if name == "phimoe":  # vLLM loads this bias but ignores it, as docs/reference/tested.md says.
-            model.lm_head.bias.zero_()
     scores, generated = asyncio.run(update_and_generate(directory, model, dtype))
     errors = [scores - learner_scores(model, PROBE)]
     for prompt, completion in generated:

@@ -45,7 +45,7 @@ def chosen(preset, words):
 
 def cases(folder):
     """Yield the name, the preset and the overrides of each case."""
-    for preset in sorted(set(preset_names()) - {"auto", "stable"}):
+    for preset in preset_names():
         model = SMALL if preset == "replication" else load_config(preset).model.path
         yield preset, preset, inputs_for(folder, model if model in MODELS else SMALL)
     for model in ("Qwen/Qwen3-0.6B", SMALL, "Qwen/Qwen2.5-Math-7B", "Qwen/Qwen2.5-32B"):

@@ -15,7 +15,7 @@ from quorum.orchestration.setup.choosers.holdout import with_holdout
 from tests.support.resolving import config_of_run
 
 MODEL = str(Path(load_config("demo").model.path).absolute())
-SUBMIT = ("submit", "stable", "--model", MODEL, "run.dir=/shared/a")
+SUBMIT = ("submit", "--model", MODEL, "run.dir=/shared/a")
 
 
 @pytest.fixture(autouse=True)
@@ -37,12 +37,12 @@ def exit_code(*words):
 
 
 def split(overrides):
-    config = with_holdout(load_config("stable", overrides))
+    config = with_holdout(load_config(None, overrides))
     return [[row.key for row in read_rows(one, None)] for one in (*config.data.train, *config.evaluation.data)]
 
 
 def split_of_train():
-    return split(with_options("stable", [], model=MODEL, data="sub/p.csv"))
+    return split(with_options(None, [], model=MODEL, data="sub/p.csv"))
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_job_finds_the_data_and_holds_out_the_same_prompts(data, upload, tmp_pat
     assert not exit_code(*SUBMIT, "--data", data.format(tmp_path), "--working-dir", upload)
     monkeypatch.chdir(shutil.copytree(upload, tmp_path / "job"))
     shutil.rmtree(tmp_path / "project")
-    assert split(submitted.call_args.args[1].words[1:]) == expected and len(expected[1]) == 10
+    assert split(submitted.call_args.args[1].words) == expected and len(expected[1]) == 10
 
 
 @pytest.mark.parametrize(
@@ -71,11 +71,10 @@ def test_data_that_the_job_would_lack_is_refused(data, upload, reason, submitted
     assert reason in capsys.readouterr().err and not submitted.called
 
 
-@pytest.mark.parametrize("preset", ["stable", "auto"])
-def test_same_submission_can_resume_its_run(preset, tmp_path, submitted):
-    assert not exit_code("submit", preset, "--model", MODEL, "--data", "sub/p.csv", f"run.dir={tmp_path}/a", "--resume")
-    words = [*submitted.call_args.args[1].words[1:], "cluster.address=local"]
-    config, _ = config_of_run(preset, words, None)
+def test_same_submission_can_resume_its_run(tmp_path, submitted):
+    assert not exit_code("submit", "--model", MODEL, "--data", "sub/p.csv", f"run.dir={tmp_path}/a", "--resume")
+    words = [*submitted.call_args.args[1].words, "cluster.address=local"]
+    config, _ = config_of_run(None, words, None)
     RunDir.create(config)
     resumed, _ = config_of_run(None, words, tmp_path / "a")
     assert (resumed.data, resumed.evaluation) == (config.data, config.evaluation)
@@ -85,7 +84,7 @@ def test_model_and_data_need_no_preset(submitted, monkeypatch):
     monkeypatch.setattr("quorum.cli.bench._measure_run", measure := Mock())
     inputs = ["--model", MODEL, "--data", "sub/p.csv"]
     assert not exit_code("submit", "run.dir=/shared/a", *inputs)
-    assert split(submitted.call_args.args[1].words[1:]) == split_of_train()
+    assert split(submitted.call_args.args[1].words) == split_of_train()
     assert not exit_code("bench", "run", "run.seed=3", *inputs)
     assert "run.seed=3" in measure.call_args.args[0]["overrides"]
     assert not exit_code("plan", *inputs)
@@ -93,16 +92,16 @@ def test_model_and_data_need_no_preset(submitted, monkeypatch):
 
 def test_benchmark_has_the_same_split_and_repeatable_options(monkeypatch):
     monkeypatch.setattr("quorum.cli.bench._measure_run", measure := Mock())
-    assert not exit_code("bench", "run", "stable", "--model", MODEL, "--data", "sub/p.csv")
+    assert not exit_code("bench", "run", "--model", MODEL, "--data", "sub/p.csv")
     options = measure.call_args.args[0]
     assert options.keys() == {"config", "overrides", "samplers", "steps", "warm_up"}
     assert split(options["overrides"]) == split_of_train()
-    assert load_config("stable", options["overrides"]).run.dir == "runs/bench"
+    assert load_config(None, options["overrides"]).run.dir == "runs/bench"
 
 
 @pytest.mark.slow
 def test_plan_takes_the_options_for_cpus_and_gpus(capsys):
-    words = ["plan", "stable", "--model", MODEL, "--data", "sub/p.csv"]
+    words = ["plan", "--model", MODEL, "--data", "sub/p.csv"]
     words += ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
     assert not exit_code(*words, "--gpus", "1") and not exit_code(*words, "cluster.device=cpu")
     assert "90 to train on" in capsys.readouterr().out

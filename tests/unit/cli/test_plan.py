@@ -16,6 +16,7 @@ from quorum.errors import ConfigError
 from quorum.orchestration.planning.estimate import read_rates
 from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.shape import PUBLISHED
+from tests.support.defaults import DEFAULTS
 from tests.support.timed_run import timed_run
 
 
@@ -163,7 +164,7 @@ def test_measured_cost_of_a_pass_gives_the_time_of_the_longest_completion(model:
 def auto(tmp_path: Path) -> list[str]:
     """Return the arguments of a run for which `auto` chooses a tensor parallel size of 4."""
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
-    return ["auto", f"model.path={tmp_path}", "data.train.0.path=unused.jsonl", "rollout.max_completion_tokens=3072"]
+    return [DEFAULTS, f"model.path={tmp_path}", "data.train.0.path=unused.jsonl", "rollout.max_completion_tokens=3072"]
 
 
 @pytest.mark.slow
@@ -171,7 +172,7 @@ def test_printed_layouts_use_all_gpus_on_top_of_auto(auto: list[str]) -> None:
     printed = plan(*auto, "run.num_steps=100")  # With one update per rollout, the plan has advice to give.
     assert "Set:" in printed and "  with " in printed and re.search("has set .*tensor_parallel_size=4", printed)
     for words in re.findall(r"^ +(?:with|Set:) (.*)", printed, re.MULTILINE):
-        assert num_gpus(load_config("auto", [*auto[1:], *words.split()])) == 8, words
+        assert num_gpus(load_config(DEFAULTS, [*auto[1:], *words.split()])) == 8, words
 
 
 @pytest.mark.slow

@@ -49,9 +49,7 @@ def problems_of(source, overrides=(), registries=None):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", preset_names())
 def test_every_preset_parses_and_round_trips(name, tmp_path):
-    config = load_config(
-        name, ["model.path=m", "data.train.0.path=prompts.jsonl"] if name in ("auto", "stable", "replication") else []
-    )
+    config = load_config(name, ["model.path=m", "data.train.0.path=prompts.jsonl"] if name == "replication" else [])
     assert load_config(write(tmp_path, dump_config(config))) == config == load_config(config)
     assert load_config(config, ["run.seed=77"]).run.seed == 77
 

@@ -10,6 +10,7 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.experiments import probe
 from quorum.orchestration.setup.resolve import resolve
+from tests.support.defaults import DEFAULTS
 
 MODEL = str(Path(__file__).parents[3] / "data/demo/guessing")
 
@@ -24,10 +25,10 @@ def test_trial_has_the_settings_of_the_full_run(tmp_path, monkeypatch, overrides
     for name in ("outlook", "with_majority_check", "resolve_run"):
         monkeypatch.setattr(probe, name, lambda *_: None)
     out = tmp_path / "run"
-    probe.run_trial(MODEL, str(data), num_steps=None, num_prompts=100, out=out, preset="auto", overrides=overrides)
+    probe.run_trial(MODEL, str(data), num_steps=None, num_prompts=100, out=out, preset=DEFAULTS, overrides=overrides)
     trial = resolve(seen[0], with_pilot=True)
     words = [f"run.dir={out}", f"model.path={MODEL}", f"data.train=[{{path: {data}}}]", *overrides]
-    full = resolve("auto", words, with_pilot=True)
+    full = resolve(DEFAULTS, words, with_pilot=True)
     assert trial.error is None and full.error is None
     for section in ("learner", "rollout", "voting", "guard"):
         assert getattr(trial.config, section) == getattr(full.config, section)

@@ -15,8 +15,8 @@ from quorum.experiments.run_pair import compare_two_runs
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
+from quorum.text.questions import hash_question
 from quorum.types import Role
-from quorum.utils.questions import hash_question
 from quorum.voting.api import Voting
 from tests.support.kinds import others
 from tests.support.run_builder import audit, group_on, make_run

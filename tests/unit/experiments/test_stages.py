@@ -218,7 +218,7 @@ def test_report_warns_if_a_starting_model_was_trained_again(load):
 
 def test_stored_arm_keeps_its_held_out_prompts_and_its_limits(tmp_path):
     (tmp_path / "p.csv").write_text("prompt\n" + "".join(f"{n}+1\n" for n in range(300)))
-    base = {"preset": "auto", "overrides": ["model.path=m", f"data.train.0.path={tmp_path}/p.csv"]}
+    base = {"overrides": ["model.path=m", f"data.train.0.path={tmp_path}/p.csv"]}
     (tmp_path / "e.yaml").write_text(write_yaml({"title": "Plain", "base": base, "arms": {"a": []}}))
     name, experiment = load_experiment(tmp_path / "e.yaml", FIGURES)
     [new] = arm_runs(name, experiment, tmp_path)

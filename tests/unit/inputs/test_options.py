@@ -32,7 +32,7 @@ def model(tmp_path, monkeypatch):
     return str(path)
 
 
-def configure(*overrides, config="stable"):
+def configure(*overrides, config=None):
     return quorum.load_config(config, with_options(config, overrides, model="./m", data="p.csv", is_resumed=False))
 
 
@@ -61,8 +61,8 @@ def test_split_depends_on_the_sources_seed_but_not_on_answers_or_the_runs_seed()
 
 def test_every_data_option_is_trained_on_and_held_out():
     overrides = ["data.train.1.prompt_template={a} or {b}?", "evaluation.data.1.size=3"]
-    words = with_options("stable", overrides, model="./m", data=["a.csv", "b.csv"], is_resumed=False)
-    config = quorum.load_config("stable", words)
+    words = with_options(None, overrides, model="./m", data=["a.csv", "b.csv"], is_resumed=False)
+    config = quorum.load_config(None, words)
     assert [
         (one.path, one.part, one.prompt_template, one.size) for one in (*config.data.train, *config.evaluation.data)
     ] == [
@@ -77,7 +77,7 @@ def test_every_data_option_is_trained_on_and_held_out():
 
 def test_every_path_and_data_set_in_a_list_is_used():
     def prompts(data):
-        request = resolve_arguments("stable", [], model="./m", train_dataset=data)
+        request = resolve_arguments(None, [], model="./m", train_dataset=data)
         sources = quorum.load_config(request.config, request.overrides).data.train
         return [[row.values["prompt"] for row in read_rows(one, None)] for one in sources]
 
@@ -93,17 +93,16 @@ def test_every_path_and_data_set_in_a_list_is_used():
 
 def start_run(model, *overrides):
     words = with_options(
-        "stable", ["run.dir=a", "cluster.device=cpu", *overrides], model=model, data="p.jsonl", is_resumed=False
+        None, ["run.dir=a", "cluster.device=cpu", *overrides], model=model, data="p.jsonl", is_resumed=False
     )
-    RunDir.create(config_of_run("stable", words, None)[0], "hash", words).close()
+    RunDir.create(config_of_run(None, words, None)[0], "hash", words).close()
 
 
 def test_held_out_part_follows_a_moved_file(model):
     Path("p.jsonl").write_text("\n".join(json.dumps({"prompt": f"{n}+0"}) for n in range(100)))
     start_run(model)
     words = with_options(None, [], model=None, data=["new/p.jsonl"], is_resumed=True)
-    for preset in (None, "stable"):
-        assert config_of_run(preset, words, "a")[0].evaluation.data[0].path == "new/p.jsonl"
+    assert config_of_run(None, words, "a")[0].evaluation.data[0].path == "new/p.jsonl"
     assert config_of_run(None, [*words, "evaluation.data.0.path=p.jsonl"], "a")[0].evaluation.data[0].path == "p.jsonl"
 
 
@@ -143,11 +142,11 @@ def test_replication_holds_out_a_part_of_the_data_option():
 
 
 def test_settings_that_the_users_file_inherits_from_another_file_are_kept():
-    Path("base.yaml").write_text("extends: stable\nrun: {dir: mine}\ndata: {train: [{path: x, columns: {prompt: q}}]}")
+    Path("base.yaml").write_text("run: {dir: mine}\ndata: {train: [{path: x, columns: {prompt: q}}]}")
     Path("my.yaml").write_text("extends: base.yaml")
     config = configure(config="my.yaml")
     assert (config.run.dir, config.data.train[0].columns.prompt) == ("mine", "q")
-    Path("base.yaml").write_text("extends: stable")
+    Path("base.yaml").write_text("extends: replication")
     assert configure(config="my.yaml").run.dir.startswith("runs/p-2")
 
 
@@ -169,7 +168,7 @@ def test_dry_run_is_yaml_that_ends_with_the_columns(model, capsys, column, expec
     Path("p.csv").write_text(f"Question;{column}\n" + "".join(f"{i}+1=;{i + 1}\n" for i in range(100)), "utf-8-sig")
     limits = ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
     with pytest.raises(SystemExit) as end:
-        run(["train", "stable", "--model", model, "--data", "p.csv", *limits, "--dry-run"])
+        run(["train", "--model", model, "--data", "p.csv", *limits, "--dry-run"])
     output = capsys.readouterr().out
     assert not end.value.code and yaml.safe_load(output)["model"]["path"] == model
     for text in ("90 training prompts from p.csv (prompt column 'Question'", *limits, *expected):
@@ -190,7 +189,7 @@ def test_dry_run_in_a_terminal_is_short_and_ends_with_warnings(model, capsys, mo
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     limits = ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
     with pytest.raises(SystemExit):
-        run(["train", "stable", "--model", model, "--data", "p.csv", *limits, "--dry-run"])
+        run(["train", "--model", model, "--data", "p.csv", *limits, "--dry-run"])
     output = capsys.readouterr().out
     assert yaml.safe_load(output) is None
     assert "my_answer" in output.partition("# summary")[2].partition("# notes and warnings")[2]
@@ -205,7 +204,7 @@ def test_redirected_dry_run_warns_on_the_terminal_about_a_withheld_input(model, 
     Path("p.csv").write_text("instruction,input\n" + "".join(f"{i}+,1=\n" for i in range(30)))
     settings = ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8", "voting.columns=[input]"]
     with pytest.raises(SystemExit):
-        run(["train", "stable", "--model", model, "--data", "p.csv", *settings, "--dry-run"])
+        run(["train", "--model", model, "--data", "p.csv", *settings, "--dry-run"])
     output = capsys.readouterr()
     assert "warning          p.csv: the model does not see 'input'" in output.out
     assert "warning: p.csv: the model does not see 'input'" in output.err

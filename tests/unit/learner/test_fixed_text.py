@@ -12,7 +12,7 @@ from quorum.learner.fixed_text import NUM_TOKENS, score_text, text_tokens
 from quorum.learner.model.loading import load_policy_model
 from quorum.learner.model.lora import add_adapters, dither_merges, published_weights
 from quorum.learner.model.policy import Forward, Policy
-from quorum.utils.tokenizer import open_tokenizer
+from quorum.text.tokenizer import open_tokenizer
 from tests.support.families import save_family
 
 PROMPT = (3, 4, 5)

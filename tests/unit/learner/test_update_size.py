@@ -16,6 +16,7 @@ from quorum.learner.batching import plan_step  # noqa: E402
 from quorum.learner.micro_batches import computed_tokens  # noqa: E402
 from quorum.learner.update_size import MIN_RATE_FACTOR, next_rate_factor  # noqa: E402
 from tests.support.builders import make_group, make_scored  # noqa: E402
+from tests.support.defaults import DEFAULTS  # noqa: E402
 from tests.support.integration.learner_processes import make_batch, make_config  # noqa: E402
 from tests.support.learner.table_learner import RATE, TableLearner  # noqa: E402
 from tests.unit.learner.test_objective import alone, make_world, section_of  # noqa: E402, F401
@@ -79,7 +80,7 @@ def test_sums_stable_differs_from_sums_in_words_only_in_the_recipe():
     stable, old = (
         load_config(f"short/{name}").model_dump(exclude={"run": {"dir"}}) for name in ("sums-stable", "sums-in-words")
     )
-    recipe = load_config("stable", ["model.path=m", "data.train.0.path=prompts.jsonl"]).learner
+    recipe = load_config(DEFAULTS, ["model.path=m", "data.train.0.path=prompts.jsonl"]).learner
     recipe = changed(recipe, {"skip.min_sample": 64})
     old["rollout"]["dispatch"]["split_groups"] = "spread"
     assert stable == {**old, "learner": recipe.model_dump()}

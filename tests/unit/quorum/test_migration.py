@@ -24,8 +24,9 @@ NO_LINEAGE = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
         (
             migration.migrated_settings,
             {"voting.ineligible": "abstain", "voting.truncated": "abstain"},
-            {"voting.ineligible": "block", "voting.truncated": "abstain"},
+            {"voting.truncated": "abstain"},
         ),
+        (migration.migrated_workload, {"config": "auto", "steps": 3}, {"config": None, "steps": 3}),
         (
             migration.migrated_experiment_run,
             {"settings": {"voting.equivalence.name": "exact_1"}},

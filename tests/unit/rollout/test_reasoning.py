@@ -10,7 +10,7 @@ from trl.chat_template_utils import add_response_schema, parse_response
 from quorum.configs.schema import Plugin
 from quorum.rollout.engines.vllm_completions import completion_text
 from quorum.rollout.tools.formats import make_format
-from quorum.utils.reasoning import ANALYSIS_CHANNEL, MARKERS, split_reasoning
+from quorum.text.reasoning import ANALYSIS_CHANNEL, MARKERS, split_reasoning
 from quorum.voting.api import vote
 from quorum.voting.extract import EXTRACTORS, make_extractor
 from quorum.voting.rewards.transcripts import transcript_messages

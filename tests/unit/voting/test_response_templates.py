@@ -16,8 +16,8 @@ from quorum.data.sources.columns import Row
 from quorum.data.sources.voting_columns import encode_columns
 from quorum.orchestration.setup.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.vllm_completions import finished_text
+from quorum.text.response_templates import CALL_TOKENS
 from quorum.types import Declarations
-from quorum.utils.response_templates import CALL_TOKENS
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import canonical_json

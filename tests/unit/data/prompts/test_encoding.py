@@ -6,7 +6,7 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.data.model_files import load_tokenizer
-from quorum.utils.tokenizer import encode_texts
+from quorum.text.tokenizer import encode_texts
 
 
 @pytest.mark.parametrize("add_special_tokens", [False, True])

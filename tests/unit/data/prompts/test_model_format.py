@@ -17,7 +17,7 @@ from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.data.prompts.preview import preview_first_prompt  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
 from quorum.rollout.engines.vllm_completions import completion_text  # noqa: E402
-from quorum.utils.reasoning import split_reasoning  # noqa: E402
+from quorum.text.reasoning import split_reasoning  # noqa: E402
 from tests.support.renderings import made_up_tokenizer, trl_templates  # noqa: E402
 from tests.support.sample_data import write_jsonl  # noqa: E402
 from tests.support.templates import CHATML  # noqa: E402

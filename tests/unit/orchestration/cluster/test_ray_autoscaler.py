@@ -16,6 +16,7 @@ from quorum.configs.node_labels import matches
 from quorum.orchestration.cluster.resources import Demand, ResourcePlan, make_plan
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
+from tests.support.defaults import DEFAULTS
 from tests.support.machines import gpus_of, inputs_for
 
 pytest.importorskip("ray")
@@ -86,7 +87,9 @@ def test_recipe_fills_two_pods_starting_from_the_idle_cluster(node_types, comman
     overrides = [word for word in shlex.split(command.replace("--gpus ", "cluster.num_gpus=")) if "=" in word]
     idle = [one.resources for one in node_types.values() for _ in range(one.min_worker_nodes)]
     machine = Machine("cuda", 8, gpus_of("NVIDIA H100", 81559, 8), idle)
-    run = resolve("auto", [*overrides, "cluster.address=auto", *inputs_for(tmp_path, "Qwen/Qwen2.5-Math-7B")], machine)
+    run = resolve(
+        DEFAULTS, [*overrides, "cluster.address=auto", *inputs_for(tmp_path, "Qwen/Qwen2.5-Math-7B")], machine
+    )
     run.require_complete()
     plan = machine.plan(run.config, with_learner=True)
     assert plan.total_gpus == 16

@@ -11,12 +11,13 @@ from quorum.orchestration.driver.pilot import check_first_completions, check_pil
 from quorum.orchestration.driver.pilot_times import PilotTimes
 from quorum.orchestration.setup.choosers.token_limits import limits_after_pilot
 from quorum.types import Outcome
+from tests.support.defaults import DEFAULTS
 from tests.support.run_builder import make_tally
 
 
 def auto(*overrides):
     selection = ["evaluation.data.0.path=t.csv", "checkpoint.export=best"]
-    return load_config("auto", ["model.path=m", "data.train.0.path=p.csv", *selection, *overrides])
+    return load_config(DEFAULTS, ["model.path=m", "data.train.0.path=p.csv", *selection, *overrides])
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.builders import run_config
+from tests.support.defaults import DEFAULTS
 
 ON_GPUS = SimpleNamespace(plan=SimpleNamespace(device="cuda"))
 BUDGET = "learner.max_tokens_per_micro_batch"
@@ -52,7 +53,7 @@ def test_a_choice_is_stored_with_its_reason_but_without_its_effects(run_dir):
 
 @pytest.mark.parametrize("machine", [Machine("cpu", has_bfloat16=False), Machine("cuda", 8)])
 def test_every_hardware_default_is_listed_as_a_choice(machine):
-    given = load_config("stable", ["model.path=m", "data.train=[{path: p.csv}]"])
+    given = load_config(DEFAULTS, ["model.path=m", "data.train=[{path: p.csv}]"])
     run = resolve(given, machine=machine)
     changes = {change.name: change.new for change in setting_changes(given, run.config)}
     assert changes and {choice.setting: choice.value for choice in run.choices} == changes

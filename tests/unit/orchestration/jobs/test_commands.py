@@ -60,12 +60,18 @@ def test_resume_uploads_the_current_directory_only_if_it_has_the_config(ray: Fak
 
 
 def test_run_of_a_preset_resumes_from_the_directory_that_it_uploaded(ray, jobs, folder, monkeypatch):
-    ray.end(jobs.submit(replace(WANTED, words=("auto",), working_dir=".")).id, "STOPPED")
+    ray.end(jobs.submit(replace(WANTED, words=("demo",), working_dir=".")).id, "STOPPED")
     monkeypatch.chdir(folder.parent)
     refused = quorum("resume", "a", "--no-wait")
     assert refused.exit_code == 2 and f"an upload of {folder}" in refused.output
     monkeypatch.chdir(folder)
     assert quorum("resume", "a", "--no-wait").exit_code == 0 and uploaded_from(ray) == Path.cwd()
+
+
+def test_job_of_a_removed_preset_resumes_without_it(ray, jobs):
+    ray.end(jobs.submit(replace(WANTED, words=("stable", "run.dir=/shared/a"))).id, "STOPPED")
+    assert quorum("resume", "a", "--no-wait").exit_code == 0
+    assert {job.words for job in jobs.all() if job.is_live} == {("run.dir=/shared/a",)}
 
 
 def test_scaling_a_submitted_run_names_the_run(ray: FakeRay, jobs: Jobs) -> None:

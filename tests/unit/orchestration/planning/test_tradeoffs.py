@@ -12,6 +12,7 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.measured_steps import GroupLengths, MeasuredSteps, run_tradeoffs, sample_run
 from quorum.orchestration.planning.tradeoffs import more_staleness, more_updates, shorter_limit
 from tests.support.builders import run_config
+from tests.support.defaults import DEFAULTS
 from tests.support.timed_run import METRICS, timed_run
 
 
@@ -118,7 +119,7 @@ def test_profiled_step_does_not_count(tmp_path):
 def test_asynchronous_overrides_keep_the_measured_samplers_on_top_of_auto(run):
     found = sample_run(run).tradeoffs(changed(run.config, {"rollout.tensor_parallel_size": 2}), can_overlap=True)
     words = next(one["overrides"] for one in found if one["kind"] == "staleness")
-    rollout = load_run_config("auto", ["model.path=unused", "data.train.0.path=unused.jsonl", *words]).rollout
+    rollout = load_run_config(DEFAULTS, ["model.path=unused", "data.train.0.path=unused.jsonl", *words]).rollout
     assert (rollout.num_samplers, rollout.tensor_parallel_size) == (4, 2)
 
 

@@ -115,13 +115,12 @@ def test_removed_names_are_migrated_in_the_file_and_the_overrides() -> None:
     assert follows_other_rules(RUN)
     Path("next.yaml").write_text("extends: run/config.yaml\n")
     for config in (stored_config(RUN), stored_config(RUN, source=FILE), load_config("next.yaml")):
-        names = config.voting.extractor.name, config.voting.ineligible, config.data.train[0].extractor
-        assert names == ("chain", "block", "boxed")
+        names = config.voting.extractor.name, config.data.train[0].extractor
+        assert names == ("chain", "boxed")
     RunDir.resume(RUN, stored_config(RUN)).close()
     assert not follows_other_rules(RUN)
     assert json.loads((RUN / "run.json").read_text())["overrides"] == [
         "voting.extractor.name=chain",
-        "voting.ineligible=block",
         "data.train=[{path: train.jsonl, extractor: boxed}]",
         "learner.learning_rate=1e-6",
     ]

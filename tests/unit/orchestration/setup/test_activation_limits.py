@@ -7,6 +7,7 @@ import pytest
 from quorum.errors import ResourceError
 from quorum.orchestration.planning.fit_suggestions import MAY_NOT_FIT
 from quorum.orchestration.setup.checked_run import check_run
+from tests.support.defaults import DEFAULTS
 from tests.support.machines import gpus_of, inputs_for, use_machine
 
 SMALL = "Qwen/Qwen2.5-Math-1.5B"
@@ -23,7 +24,7 @@ def words_for(folder, monkeypatch, sizes=None, mib=81559):
 
 
 def test_activations_that_never_fit_get_a_warning_and_the_most_frugal_settings(tmp_path, monkeypatch):
-    run = check_run("auto", [*words_for(tmp_path, monkeypatch, BLOOM), "rollout.max_completion_tokens=32768"])
+    run = check_run(DEFAULTS, [*words_for(tmp_path, monkeypatch, BLOOM), "rollout.max_completion_tokens=32768"])
     learner = run.config.learner
     assert (learner.gradient_checkpointing, learner.zero_stage, learner.lora.rank) == (True, 3, 0)
     assert any(note.startswith(MAY_NOT_FIT) for note in run.checked.notes)
@@ -42,7 +43,7 @@ def test_untraceable_model_is_named_and_recomputes_every_layer(tmp_path, monkeyp
 
     monkeypatch.setattr("transformers.models.bloom.modeling_bloom.BloomMLP.forward", branch_on_weights)
     monkeypatch.setattr("quorum.learner.model.layer_memory._KNOWN_MODELS", {})
-    run = check_run("auto", [*words_for(tmp_path, monkeypatch, BLOOM), *given])
+    run = check_run(DEFAULTS, [*words_for(tmp_path, monkeypatch, BLOOM), *given])
     assert run.config.learner.gradient_checkpointing == expected
     [note] = [note for note in run.checked.notes if "cannot be traced" in note]
     assert "reads an integer that depends on the weights" in note

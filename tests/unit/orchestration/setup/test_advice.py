@@ -10,6 +10,7 @@ from quorum.cli.train import train
 from quorum.errors import DataError
 from quorum.inputs.options import with_options
 from quorum.orchestration.setup.checked_run import check_run
+from tests.support.defaults import DEFAULTS
 
 MODEL = str(Path(__file__).parents[4] / "data/demo/base")
 
@@ -24,8 +25,8 @@ def files(tmp_path, monkeypatch):
 
 
 def notes(data, *overrides):
-    words = with_options("auto", overrides, model=MODEL, data=data)
-    return "\n".join(check_run("auto", words).checked.notes)
+    words = with_options(DEFAULTS, overrides, model=MODEL, data=data)
+    return "\n".join(check_run(DEFAULTS, words).checked.notes)
 
 
 @pytest.mark.parametrize(
@@ -48,4 +49,4 @@ def test_few_prompts_for_training_or_for_selection_get_a_warning():
 
 def test_a_mistyped_file_is_reported_before_the_model_is_read():
     with pytest.raises(DataError, match=r"^god.csv: no such file; did you mean good.csv\?$"):
-        train("auto", model="./missing", data=["god.csv"])
+        train(DEFAULTS, model="./missing", data=["god.csv"])

@@ -21,6 +21,7 @@ from quorum.orchestration.setup.choosers.memory import choose_memory_settings
 from quorum.orchestration.setup.choosers.speed import choose_fastest_layout
 from quorum.orchestration.setup.machine import Machine
 from scripts.published_runs import RUNS, read_runs, score, table
+from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.published_models import shape_of
 from tests.unit.docs.pages import ROOT, read_page
@@ -66,12 +67,12 @@ def laid_out(config, planner):
     ],
 )
 def test_the_layout_follows_the_hardware_and_keeps_the_users_settings(hardware, given, expected):
-    found = laid_out(load_config("auto", [*WORK, *given.split()]), planner_for(**hardware))
+    found = laid_out(load_config(DEFAULTS, [*WORK, *given.split()]), planner_for(**hardware))
     assert (found.rollout.num_samplers, found.rollout.tensor_parallel_size, found.learner.zero_stage) == expected
 
 
 def test_the_zero_stage_keeps_dithering_out_of_the_samplers_weights():
-    config = load_config("auto", [*WORK, "learner.max_tokens_per_micro_batch=4096", "rollout.dtype=float16"])
+    config = load_config(DEFAULTS, [*WORK, "learner.max_tokens_per_micro_batch=4096", "rollout.dtype=float16"])
     assert laid_out(config, planner_for(SMALL, device="h100-pcie")).learner.zero_stage == 2
 
 

@@ -64,11 +64,6 @@ def test_plain_configuration_holds_out_stops_selects_and_limits_its_updates(reso
     assert (config.learner.dither, config.learner.max_update_kl) == (True, 0.01)
 
 
-@pytest.mark.parametrize("preset", ["auto", "stable"])
-def test_recommended_presets_add_nothing(resolved, preset):
-    assert resolved(source=preset).model_dump() == resolved().model_dump()
-
-
 @pytest.mark.parametrize(
     ("rows", "overrides"),
     [
@@ -189,6 +184,7 @@ def test_checkpoint_interval_and_patience_follow_the_length_of_the_run(resolved,
 
 
 ASYNCHRONOUS = "rollout.max_off_policy_steps=1"
+STORED_GROUPS = ["run.mode=train_only", "data.groups=other", "learner.updates_per_step=1"]
 
 
 @pytest.mark.parametrize(
@@ -201,6 +197,8 @@ ASYNCHRONOUS = "rollout.max_off_policy_steps=1"
             [ASYNCHRONOUS, "learner.importance.mode=truncate", "learner.updates_per_step=4"],
             {"old_logprobs": "recompute"},
         ),
+        (STORED_GROUPS, {"importance": {"mode": "truncate"}}),
+        ([*STORED_GROUPS, "learner.importance.mode=off"], {"importance": {"mode": "off"}}),
         (["rollout.top_p=0.9", "learner.updates_per_step=2"], {"old_logprobs": "recompute"}),
         (["learner.algorithm=grpo", "learner.kl.coefficient=0.01"], {"kl": {"place": "loss"}}),
         (["learner.offload=all"], {"zero_stage": 3}),

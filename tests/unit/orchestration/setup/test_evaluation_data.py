@@ -21,6 +21,7 @@ from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
 from quorum.orchestration.setup.resume.config import resumed_config
 from quorum.orchestration.setup.resume.run_split import with_split_ids
+from tests.support.defaults import DEFAULTS
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
 
@@ -111,7 +112,7 @@ def test_eval_does_not_inherit_the_split_that_its_preset_trains_on():
 @pytest.mark.parametrize(("named", "split"), [({"split": "train"}, "train"), ({}, "validation")])
 def test_experiment_evaluates_the_split_that_its_file_names(named, split):
     data = [{"path": container("json", ["train", "validation"]), **named}]
-    experiment = ExperimentConfig(title="Splits", base="auto", arms={"vote": []}, evaluation={"data": data})
+    experiment = ExperimentConfig(title="Splits", base=DEFAULTS, arms={"vote": []}, evaluation={"data": data})
     words = experiment.overrides_of("vote", 0, Path("run"))
     assert resolved([save("own.jsonl", sums(range(20)))], *words).evaluation.data[0].split == split
 

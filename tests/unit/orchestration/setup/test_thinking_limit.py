@@ -19,6 +19,7 @@ from quorum.orchestration.setup.choosers.updates import cache_advice
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.planned_run import plan_run
 from quorum.orchestration.setup.resolve import resolve
+from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.machines import inputs_for
 
@@ -58,7 +59,7 @@ def planned(preset, words, mean=None):
 )
 def test_the_pilot_starts_as_high_as_fits_with_the_same_batch_and_method(tmp_path, model, device, gpus, context, limit):
     words, hardware = thinking_inputs(tmp_path, model, context), hardware_of(device, gpus)
-    usual, run = (resolve("auto", words, Machine.of(hardware), with_pilot=pilot) for pilot in (False, True))
+    usual, run = (resolve(DEFAULTS, words, Machine.of(hardware), with_pilot=pilot) for pilot in (False, True))
     assert (run.usual_limit, run.config.rollout.max_completion_tokens) == (4096, limit)
     assert fits_in_memory(run.config, read_shape(run.config.model), hardware)
 
@@ -77,7 +78,7 @@ def test_the_expected_limit_triples_the_assumed_ninetieth_percentile(mean, limit
 
 @pytest.mark.slow
 def test_a_plan_takes_the_pilots_limit_and_shows_the_time_at_other_lengths(tmp_path):
-    plan = planned("auto", thinking_inputs(tmp_path, SMALL), mean=1500)
+    plan = planned(DEFAULTS, thinking_inputs(tmp_path, SMALL), mean=1500)
     assert (plan.config.rollout.max_completion_tokens, plan.config.evaluation_completion_tokens) == (9216, 32768)
     means, limits, seconds = zip(*plan.by_length, strict=True)
     assert means == (2048, 4096, 8192, 16384) and limits[0] < limits[-1] == 32768
@@ -86,7 +87,7 @@ def test_a_plan_takes_the_pilots_limit_and_shows_the_time_at_other_lengths(tmp_p
 
 @pytest.mark.slow
 def test_a_plan_reports_a_limit_beyond_the_context_and_lists_an_fp8_cache(tmp_path):
-    plan = planned("auto", [*thinking_inputs(tmp_path, SMALL, 16384), "rollout.max_completion_tokens=16384"])
+    plan = planned(DEFAULTS, [*thinking_inputs(tmp_path, SMALL, 16384), "rollout.max_completion_tokens=16384"])
     [problem] = plan.problems
     assert "Set rollout.max_completion_tokens to at most 15,360" in problem and not plan.by_length
     [fp8] = [one for one in plan.tradeoffs if one["kind"] == "kv_cache"]
@@ -107,17 +108,17 @@ def test_a_plan_refuses_sequence_parallelism_for_a_hybrid_model(tmp_path):
 def test_the_advised_fp8_cache_keeps_four_updates_and_gets_importance_weights(tmp_path):
     words = thinking_inputs(tmp_path, "Qwen/Qwen3-4B-Base")
     machine = Machine.of(hardware_of("h100", 8))
-    usual = resolve("auto", words, machine, with_pilot=True).config
+    usual = resolve(DEFAULTS, words, machine, with_pilot=True).config
     advised = cache_advice(Draft(usual, machine)).partition(" Set ")[2].split()
     for overrides in (advised, ["rollout.engine.options.kv_cache_dtype=fp8"]):
-        config = resolve("auto", [*words, *overrides], machine, with_pilot=True).config
+        config = resolve(DEFAULTS, [*words, *overrides], machine, with_pilot=True).config
         assert (config.learner.updates_per_step, config.learner.importance.mode) == (4, "truncate")
         assert config.has_policy_pass and cache_advice(Draft(config, machine)) is None
 
 
 def test_a_long_tail_makes_the_mean_token_read_more_of_the_cache(tmp_path):
     hardware = hardware_of("h100", 1)
-    config = resolve("auto", thinking_inputs(tmp_path, SMALL), Machine.of(hardware)).config
+    config = resolve(DEFAULTS, thinking_inputs(tmp_path, SMALL), Machine.of(hardware)).config
     planner = Planner(read_shape(config.model), hardware, mean_tokens=8000)
     limits = [changed(config, {"rollout.max_completion_tokens": limit}) for limit in (8000, 100_000)]
     equal, varied = (planner.rates(one).token_seconds for one in limits)
@@ -129,7 +130,7 @@ def test_a_long_tail_makes_the_mean_token_read_more_of_the_cache(tmp_path):
 def test_more_ranks_are_advised_only_if_the_gpus_allow_them(tmp_path, num_ranks, advice):
     hardware = hardware_of("h100", 8)
     layout = ["rollout.max_off_policy_steps=1", "rollout.num_samplers=1", f"learner.num_ranks={num_ranks}"]
-    config = resolve("auto", [*inputs_for(tmp_path, SMALL), *layout], Machine.of(hardware)).config
+    config = resolve(DEFAULTS, [*inputs_for(tmp_path, SMALL), *layout], Machine.of(hardware)).config
     speeds = {"sampler_tokens_per_second": 1e6, "learner_tokens_per_second": 100, "pass_seconds": 1e-4}
     rates = Rates(**speeds, mean_completion_tokens=500)
     assert advice in Planner(read_shape(config.model), hardware, rates).advice(config)
@@ -137,7 +138,7 @@ def test_more_ranks_are_advised_only_if_the_gpus_allow_them(tmp_path, num_ranks,
 
 def test_no_fp8_cache_is_advised_without_fp8_or_for_latent_attention(tmp_path):
     words = thinking_inputs(tmp_path, "Qwen/Qwen3-4B-Base")
-    config = resolve("auto", words, Machine.of(hardware_of("h100", 8))).config
+    config = resolve(DEFAULTS, words, Machine.of(hardware_of("h100", 8))).config
     shape = read_shape(config.model)
     latent = replace(shape, mixers=((TokenMixer(4096, 1, 576, is_latent=True), shape.layers),))
     assert list(smaller_cache(config, shape, DEVICES["h100"]))

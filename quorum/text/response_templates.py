@@ -15,7 +15,7 @@ from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any, NamedTuple
 
-from .strict_json import parse_json
+from ..utils.strict_json import parse_json
 
 CALL_TOKENS = (
     *("<|tool_call>", "<tool_call|>", '<|"|>', "<|channel>", "<channel|>"),  # Gemma 4

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from .hub import use_cache_if_offline
+from ..utils.hub import use_cache_if_offline
 
 PLAIN_MARKER = "{#- This model is prompted with plain text. -#}\n"
 """Starts an exported chat template that only lets chat clients send plain text. Quorum ignores such a template."""

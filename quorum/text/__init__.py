@@ -1,0 +1,1 @@
+"""What the stages must agree on about a model's text: its tokens, reasoning, tool calls and questions."""
