@@ -40,7 +40,6 @@ class Setup(NamedTuple):
     """The choices of a run, and the costs that follow from them."""
 
     num_evaluations: int = 7
-    splits_long_groups: bool = True
     cached_tokens: int = 2_169_536
     read_seconds: float = 18_432 / (0.9 * 3.35e12)
     learning_factor: float = 1.0
@@ -48,7 +47,6 @@ class Setup(NamedTuple):
 
 TODAY = Setup()
 SETUPS = {
-    "the choices of 0.8": Setup(num_evaluations=11, splits_long_groups=False),
     "defaults": TODAY,
     # The planner's learner takes 24% longer with the forward pass of the importance weights.
     "FP8 cache": Setup(
@@ -110,7 +108,7 @@ def rollout_seconds(lengths: Ints, num_samplers: int, setup: Setup) -> float:
     num_parts = spread_parts(num_groups, num_samplers, size * lengths.mean(), PROMPT_TOKENS)
     shares: list[list[int]] = [[] for _ in range(num_samplers)]
     for group in lengths:
-        for part in np.array_split(group, min(size, num_parts) if setup.splits_long_groups else 1):
+        for part in np.array_split(group, min(size, num_parts)):
             min(shares, key=len).extend(part)
     return max(engine_seconds(np.array(share), setup) for share in shares)
 
