@@ -42,6 +42,8 @@ def has_ready_kernels() -> bool:
 def avoid_missing_compiler() -> None:
     """Exclude FlashInfer's compiled kernels from vLLM's automatic choices unless they are installed precompiled.
 
+    Also keep the warm-up from compiling sampling kernels that the run does not use.
+
     vLLM calls this once in each of its processes, through the entry point `vllm.general_plugins`. It must not import
     FlashInfer, which would initialize CUDA before a worker has selected its GPU.
     """

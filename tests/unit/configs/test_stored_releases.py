@@ -29,7 +29,6 @@ from quorum.orchestration.records.run_dir import RunDir, read_info
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 from quorum.utils.trees import flattened
-from tests.support.defaults import DEFAULTS
 from tests.support.stored_run import extract
 
 DATA = Path(__file__).parents[2] / "data"
@@ -93,7 +92,7 @@ def test_plugins_keep_their_options(run: Stored) -> None:
 
 
 def test_resume_with_a_changed_preset_keeps_every_setting(run: Stored) -> None:
-    assert values_of(stored_config(run.path, source=DEFAULTS), run.settings) == run.settings
+    assert values_of(stored_config(run.path, source="replication"), run.settings) == run.settings
 
 
 def test_resume_stores_a_configuration_that_needs_no_migration(run: Stored) -> None:
