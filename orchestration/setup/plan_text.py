@@ -15,7 +15,7 @@ from .checks.reward_trial import trial_notes
 from .choosers.draft import Progress
 from .data_summary import data_lines
 from .evaluation_passes import evaluated_prompts
-from .preflight import Preflight
+from .preflight import Preflight, of_known_length
 from .reward_text import describe_run
 
 
@@ -24,7 +24,7 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     yield from checked.plan.describe()
     for index, line in enumerate(checked.memory):
         yield f"{'' if index else 'memory':<16} {line}"
-    for line in disk_lines(config, checked.model, len(evaluated_prompts(config, checked.evaluation))):
+    for line in disk_lines(of_known_length(config), checked.model, len(evaluated_prompts(config, checked.evaluation))):
         yield f"disk             {line}"
     yield f"prompts          {len(checked.train.prompts):,} to train on"
     if checked.sample is not None:

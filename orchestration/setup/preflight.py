@@ -185,7 +185,7 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_sources, run, mode, purpose) or [])
     notes += _check_learner(run, None if mode == "rollout_only" else model, plan, problems)
     if with_learner and model is not None:
-        notes += attempt(check_disk_space, _of_known_length(config), model, num_evaluated) or []
+        notes += attempt(check_disk_space, of_known_length(config), model, num_evaluated) or []
     memory: list[str] = []
     if plan is not None and model is not None:
         longest = train.longest or (evaluation.longest if evaluation else 0) or config.data.max_prompt_tokens
@@ -229,7 +229,7 @@ def _check_settings_and_machine(
     return plan
 
 
-def _of_known_length(config: RunConfig) -> RunConfig:
+def of_known_length(config: RunConfig) -> RunConfig:
     """Give a run that only its time limit ends the default number of further steps, for the estimate of its files."""
     if not config.run.is_open_ended:
         return config

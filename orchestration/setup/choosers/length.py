@@ -54,6 +54,8 @@ def choose_open_end(draft: Draft) -> None:
             f"run.max_hours={config.run.max_hours:g} does not give. Also set {STEPS} or run.num_epochs, or set {DECAY} "
             "and learner.min_learning_rate."
         )
+    if draft.machine.described:  # A plan gives the time of a run of the usual length.
+        return
     values: dict[str, int] = {STEPS: OPEN_END}
     if config.evaluation.doubling_from and not config.evaluation.every_steps:
         values |= draft.unset({"evaluation.every_steps": config.run.num_steps})

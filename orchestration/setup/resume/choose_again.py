@@ -23,6 +23,7 @@ from .user_changes import EVALUATION_DATA, UserChanges, reopened
 
 _STEP = ("rollout.prompts_per_step", "rollout.completions_per_prompt", "learner.updates_per_step")
 _EVALUATION_SIZE = ("evaluation.max_prompts", "evaluation.completions_per_prompt")
+_INTERVALS = ("checkpoint.every_steps", "guard.patience_steps", "evaluation.every_steps", "evaluation.doubling_from")
 _MEASURED = frozenset({COMPLETION, EVALUATION_LIMIT, "rollout.max_model_len"})
 """The settings that a pilot chooses."""
 _PILOT_INPUTS = ("model", "data", EVALUATION_LIMIT, *SAMPLING)
@@ -48,6 +49,8 @@ def held_in_resume(changes: UserChanges) -> frozenset[str]:
         held.update(_EVALUATION_SIZE)
     if not any(config.run.num_epochs or config.run.max_hours for config in (changes.last, changes.config)):
         held.add(STEPS)
+    if not changes.origins.knows_all_files:  # Its release promised the same intervals in a longer run.
+        held.update(_INTERVALS)
     if read_learned_budgets(changes.path):
         held.add(MICRO_BATCH)
     if changes.has_other_data:

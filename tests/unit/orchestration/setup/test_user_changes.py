@@ -113,6 +113,13 @@ def test_longer_run_keeps_its_batch_and_stretches_its_decay():
     assert (first.learner.decay_updates, longer.learner.decay_updates) == (100, 800)
 
 
+def test_longer_run_of_an_earlier_release_keeps_all_its_values():
+    first = begin(FILE).config
+    (RUN / "origins.json").unlink()
+    for num_steps in (200, 400):
+        assert differing_settings(first, resume(f"run.num_steps={num_steps}")) == {"run.num_steps"}
+
+
 def test_epochs_become_steps_and_count_the_prompts_that_a_run_has_used():
     run = begin(FILE, "evaluation.data=[]", *EPOCHS)
     assert run.config.run.num_steps == 75
