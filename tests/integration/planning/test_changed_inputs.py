@@ -94,6 +94,7 @@ def test_older_run_may_name_its_commit_and_then_keeps_it():
     snapshot = publish(BASE, FIRST)
     start("auto", words_for("acme/adder"))
     (RUN / "inputs.json").unlink()
+    (RUN / "origins.json").unlink()
     (RUN / "config.yaml").write_text((RUN / "config.yaml").read_text().replace(FIRST, "null"))
     publish(OTHER, SECOND)
     assert f"will keep to {SECOND}" in str(resumed().resume_notes)

@@ -65,6 +65,7 @@ def test_run_with_a_stored_secret_opens_and_shows_it_nowhere(tmp_path: Path) -> 
     assert not (tmp_path / "run").exists()
 
     quorum("train", "my.yaml", rewards)
+    (tmp_path / "run/origins.json").unlink()
     stored = {tmp_path / "run/config.yaml", tmp_path / "run/run.json"}
     for file in stored:
         file.write_text(file.read_text().replace("EMPTY", SECRET))
