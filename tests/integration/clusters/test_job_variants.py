@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from tests.support.integration.job_cluster import RAY, JobCluster, job_cluster, repository
-from tests.support.integration.run_helpers import SIMULATED, history, wait_for_ledger
+from tests.support.integration.run_helpers import ROOT, SIMULATED, history, wait_for_ledger
 from tests.support.integration.submitted_runs import (
     PLANTED,
     PROMPTS,
@@ -69,6 +70,21 @@ def test_plain_ray_job_runs_on_the_cluster_and_refuses_a_relative_run_dir(cluste
     assert read_info(tmp_path / "plain").address.endswith(f":{cluster.port}")
     refused = train(Path("runs/plain"))
     assert refused.returncode != 0 and "Ray's temporary copy" in refused.stdout, refused.stdout[-2000:]
+
+
+def test_resumed_job_gets_the_edits_of_its_file(cluster: JobCluster, tmp_path: Path) -> None:
+    run, file, upload = tmp_path / "edited", tmp_path / "work/my.yaml", f"--working-dir={tmp_path / 'work'}"
+    file.parent.mkdir()
+    file.write_text("extends: demo\nrollout: {temperature: 0.9, top_p: 0.9}\n")
+    words = [word for word in submit(run, *SIMULATED)[2:] if not word.startswith("--")]
+    typed = ["run.num_steps=1", "rollout.temperature=0.8", "rollout.top_p=0.8"]
+    first = cluster.quorum("submit", str(file), *words, *typed, upload, f"--env=PYTHONPATH={ROOT}")
+    assert first.code == 0, first.output[-3000:]
+    file.write_text("extends: demo\nrollout: {temperature: 0.7, top_p: 0.9}\n")
+    resumed = cluster.quorum("resume", "edited", "run.num_steps=2", upload)
+    assert resumed.code == 0, resumed.output[-3000:]
+    rollout = stored_config(run).rollout
+    assert (rollout.temperature, rollout.top_p) == (0.7, 0.8)
 
 
 def test_a_run_finishes_on_nodes_that_share_rays_folder(tmp_path: Path) -> None:
