@@ -27,7 +27,7 @@ _INTERVALS = ("checkpoint.every_steps", "guard.patience_steps", "evaluation.ever
 _MEASURED = frozenset({COMPLETION, EVALUATION_LIMIT, "rollout.max_model_len"})
 """The settings that a pilot chooses."""
 _PILOT_INPUTS = ("model", "data", EVALUATION_LIMIT, *SAMPLING)
-_WHY_DEFAULT = "the reason for its earlier value no longer holds"
+_WHY_DEFAULT = "the default suits the changed settings"
 
 
 def held_in_new_run(changes: UserChanges) -> frozenset[str]:

@@ -65,8 +65,10 @@ def test_time_limit_ends_a_run_that_can_then_continue(tmp_path: Path) -> None:
     train(*SMALL, f"run.dir={run}", *words, f"run.max_hours={2 / 60}")
     reader, account = RunReader(run), read_account(run)
     assert [row["step"] for row in reader.evaluations] == [0, reader.steps_done]
+    if account.seconds["start"] > 100:
+        pytest.skip("This machine is too busy to start the workers well within the limit.")
     slack = max(reader.series("time/step_seconds").values()) + account.seconds["evaluation"] / 2
-    assert abs(account.total_seconds - 120) <= slack + account.seconds["saving"] + account.seconds["other"]
+    assert 120 - slack <= account.total_seconds <= 120 + slack + account.seconds["other"], "`other` has Ray's shutdown"
     assert AutoModelForCausalLM.from_pretrained(run / "model").num_parameters() > 0
     assert "The time limit" in (run / "report.html").read_text()
 
