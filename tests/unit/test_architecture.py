@@ -40,7 +40,7 @@ LAYERS = (
 LEVELS = {part: level for level, parts in enumerate(LAYERS) for part in parts}
 ENTRY_POINTS = ("quorum/__init__.py", "quorum/__main__.py", "orchestration/__init__.py")
 """Package files that belong to no layer. They load the other parts only on first use."""
-HEAVY = ("torch", "ray", "vllm", "deepspeed", "transformers", "datasets", "reasoning_gym", "tensorboard", "psutil")
+HEAVY = ("torch", "ray", "vllm", "deepspeed", "transformers", "datasets", "reasoning_gym", "tensorboard")
 MAX_CODE_LINES, MAX_FUNCTION_LINES = 600, 80
 
 

@@ -39,7 +39,6 @@ from quorum.orchestration.planning.gpu_budget import sampler_memory
 from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, make_shape
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
-from tests.support.defaults import DEFAULTS
 from tests.support.worker_processes import left_after
 
 FAKE = """
@@ -286,11 +285,11 @@ def test_eight_gpu_stage_has_the_layout_that_auto_chooses_for_qwen3_8b(tmp_path:
     machine = Machine.of(Hardware(gpus=8, gpu_bytes=81559 * 2**20, device=DEVICES["h100"]))
     chosen = []
     stage = ("srt", eight_gpus.SHORTENED, eight_gpus.OVERRIDES)
-    for preset, sizes, overrides in ((DEFAULTS, eight_gpus.QWEN3_8B, ["rollout.max_completion_tokens=32768"]), stage):
-        transformers.AutoConfig.for_model(**sizes).save_pretrained(tmp_path / preset)
+    for preset, sizes, overrides in ((None, eight_gpus.QWEN3_8B, ["rollout.max_completion_tokens=32768"]), stage):
+        transformers.AutoConfig.for_model(**sizes).save_pretrained(tmp_path / str(preset))
         run = resolve(
             preset,
-            [*overrides, f"model.path={tmp_path / preset}", "data.train.0.path=a.jsonl"],
+            [*overrides, "run.dir=unused", f"model.path={tmp_path / str(preset)}", "data.train.0.path=a.jsonl"],
             machine,
             with_pilot=True,
         )

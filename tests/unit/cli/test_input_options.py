@@ -110,8 +110,8 @@ def test_plan_takes_the_options_for_cpus_and_gpus(capsys):
 @pytest.mark.parametrize(
     ("command", "advice"),
     [
-        ("train stable --data sub/p.csv --dry-run", "--model NAME"),
-        ("train stable --model ./m --dry-run", "--data FILE"),
+        ("train --data sub/p.csv --dry-run", "--model NAME"),
+        ("train --model ./m --dry-run", "--data FILE"),
         ("train demo num_train_epochs=1 --dry-run", "did you mean run.num_epochs?"),
         ("train demo trainer.total_epochs=1 --dry-run", "did you mean run.num_epochs?"),
         ("controls demo --data p.csv", "data.train.0.path=FILE"),

@@ -172,7 +172,7 @@ def on_one_gpu(completion_tokens: int, **learner: Any) -> RunConfig:
     return changed(make_config(batch, **learner), {"cluster.colocate": True, "data.max_prompt_tokens": 256})
 
 
-@pytest.mark.parametrize(("completion_tokens", "has_whole_cache"), [(512, True), (2048, False)])
+@pytest.mark.parametrize(("completion_tokens", "has_whole_cache"), [(512, True), (1536, False)])
 def test_engine_stays_awake_if_it_fits_beside_the_training_rank(completion_tokens: int, has_whole_cache: bool) -> None:
     config, model = on_one_gpu(completion_tokens), make_shape("small", PUBLISHED["qwen2.5-1.5b"])
     made = sampler_memory(config, model, device_bytes=150e9)

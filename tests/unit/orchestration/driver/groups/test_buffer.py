@@ -252,6 +252,7 @@ def run(tmp_path: Path, model: Path) -> Path:
 
 def config(model: Path, groups: Path, *overrides: str) -> RunConfig:
     words = [f"model.path={model}", f"data.groups={groups}", "run.mode=train_only", "run.num_steps=2"]
+    words.append("learner.importance.mode=truncate")
     return load_config("demo", [*words, f"rollout.prompts_per_step={P}", *overrides])
 
 
@@ -334,6 +335,7 @@ def test_settings_unsupported_by_the_run_mode_are_rejected(
     model: Path, run: Path, mode: str, words: list[str], said: str
 ) -> None:
     given = [f"run.mode={mode}", f"model.path={model}", f"run.dir={run / 'new'}", "run.num_steps=2"]
+    given.append("learner.importance.mode=truncate")
     given += [f"rollout.prompts_per_step={P}", *(word.replace("RUN", str(run)) for word in words)]
     with pytest.raises(ConfigError, match=said):
         preflight(load_config("demo", given), new_run=True)
