@@ -249,7 +249,8 @@ class Sampler:
                 stoppable.discard(one.index)
                 if not stoppable or not finished.empty() or 2 * len(texts) <= num_completions:
                     continue
-                answer = request.voter.decided.remote(list(texts), num_completions, request.prompt.extractor)
+                prompt = request.prompt
+                answer = request.voter.decided.remote(list(texts), num_completions, prompt.extractor, prompt.declared)
                 if await asyncio.wait_for(answer, ANSWER_SECONDS):
                     (self._episodes or self._running_engine()).stop_completions(request.key, stoppable)
                     return

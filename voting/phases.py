@@ -13,7 +13,7 @@ from typing import TypeVar
 from quorum.configs.load import import_plugins
 from quorum.configs.schema import VotingSection
 from quorum.errors import ConfigError
-from quorum.types import FinishReason, GroupScores, Resolution, RolloutGroup, ScoredGroup, Tally
+from quorum.types import Declarations, FinishReason, GroupScores, Resolution, RolloutGroup, ScoredGroup, Tally
 
 from .answers.comparison import is_doubtful
 from .equivalence import make_equivalence
@@ -151,17 +151,24 @@ class Phases:
         return await self.run(steps)
 
     async def decided(
-        self, texts: Sequence[tuple[int, str, FinishReason]], num_completions: int, extractor: str | None = None
+        self,
+        texts: Sequence[tuple[int, str, FinishReason]],
+        num_completions: int,
+        extractor: str | None = None,
+        declared: Declarations | None = None,
     ) -> bool:
         """Return whether the pseudo-label of a group is already certain, although some completions are unfinished.
 
         A sampler calls this method during generation. If the label is certain, the sampler can stop the completions
         that only vote and are not trained on. `texts` holds (index, text, finish reason) for each finished completion.
-        The result is always False until more than half of the group has finished.
+        The result is always False until more than half of the group has finished. `declared` holds the prompt's choices
+        and tools.
         """
         finished = [Finished(text, reason) for _, text, reason in texts]
-        reader = self._extractor(extractor)
-        return await self.run(is_decided(finished, num_completions, self._section, reader, self.equivalence))
+        declared = declared or Declarations()
+        reader = self._extractor(extractor).for_prompt({}, declared)
+        steps = is_decided(finished, num_completions, self._section, reader, self.equivalence, declared.choices)
+        return await self.run(steps)
 
     async def reward(self, group: RolloutGroup, tally: Tally, resolution: Resolution) -> ScoredGroup:
         """Compute the rewards of one prompt's completions from their answers (`tally`) and the vote result."""

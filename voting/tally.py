@@ -18,7 +18,8 @@ from typing import Literal, NamedTuple
 
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
 
-from .choices import as_label, choice_texts
+from .answers.wording import layout_free_key
+from .choices import choice_texts, label_of
 from .equivalence import Equivalence, Raw, Relation, Value, outcome_of
 from .extract import BoundExtractor
 from .extractors.parts import last_part
@@ -97,12 +98,14 @@ def tally(
 
 
 def _choice_keys(choices: Mapping[str, str], answers: Sequence[str | None], equivalence: Equivalence) -> dict[str, str]:
-    """Return the normalized text of each choice by its label, or nothing unless the answers mix labels and texts."""
+    """Return the normalized text of each choice by its label, or nothing if no answer can join a label."""
     if not choices or isinstance(equivalence, Raw):
         return {}
-    are_labels = {as_label(answer) in choices for answer in answers if answer}
-    texts = choice_texts(choices) if len(are_labels) > 1 else {}
-    return {label: key for label, text in texts.items() if (key := equivalence.key(text))}
+    spellings = set(filter(None, answers))
+    labels = {label_of(answer, choices) for answer in spellings} - {None}
+    if not labels or len(labels) == len(spellings):
+        return {}
+    return {label: equivalence.key(text) or "" for label, text in choices.items()}
 
 
 class Finished(NamedTuple):
@@ -273,17 +276,23 @@ def _find_right(
 def _group_by_choice(
     choices: Mapping[str, GroundTruth], keys: Sequence[str], equivalence: Equivalence, counts: Counter[str]
 ) -> Steps[list[set[str]]]:
-    """Return the normalized answers that name each choice. An answer that fits two choices' texts names neither."""
+    """Return the normalized answers that name each choice.
+
+    An answer that equals several choices names the one that it repeats literally, or else none.
+    """
     if not choices:
         return []
-    others = [key for key in keys if as_label(key) not in choices]
-    stated = yield from _find_statements(list(choices.values()), others, equivalence, counts)
-    num_choices = Counter(key for one in stated for key in one)
-    groups = []
-    for label, texts in zip(choices, stated, strict=True):
-        letters = {key for key in keys if as_label(key) == label}
-        groups.append(letters | {key for key in texts if num_choices[key] == 1})
-    return groups
+    texts = {label: truth.text for label, truth in choices.items()}
+    named = {key: label_of(key, texts) for key in keys}
+    others = [key for key in keys if named[key] is None]
+    usable = choice_texts(texts) if others else {}
+    stated = yield from _find_statements([choices[label] for label in usable], others, equivalence, counts)
+    for key in others:
+        labels = [label for label, answers in zip(usable, stated, strict=True) if key in answers]
+        if len(labels) > 1:
+            labels = [label for label in labels if layout_free_key(texts[label]) == layout_free_key(key)]
+        named[key] = labels[0] if len(labels) == 1 else None
+    return [{key for key in keys if named[key] == label} for label in choices]
 
 
 def _as_one_answer(members: Set[str], distinct: Sequence[str], relation: Relation) -> Relation:

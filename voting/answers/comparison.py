@@ -63,9 +63,11 @@ def equal(first: str, second: str, strict: bool, float_rounding: int, numeric_pr
 
 
 def equal_in_order(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Return whether two answers are `equal`, and whether their items have the same order if both are plain lists."""
+    """Return whether two answers are `equal`, without ignoring the order of a plain list or the base of a numeral."""
     is_equal = partial(equal, strict=strict, float_rounding=float_rounding, numeric_precision=numeric_precision)
     one, other = _plain(first), _plain(second)
+    if _BASED.fullmatch(one) or _BASED.fullmatch(other):
+        return mathematics.equal(one, other, strict, float_rounding, numeric_precision)
     items, other_items = _ordered_items(one), _ordered_items(other)
     if len(items) < 2 or len(items) != len(other_items):
         return is_equal(first, second)

@@ -7,6 +7,7 @@ from functools import lru_cache
 
 from .numeric import numeric_value
 from .spelling import respell
+from .units import WORDS, split_unit
 from .wording import normalize, without_initial_capital
 
 _STYLE = re.compile(r"\\(?:boxed|text|(?:text|math)(?:bf|rm|it))\s*\{([^{}]*)\}")
@@ -19,10 +20,11 @@ _SYMBOL = re.compile(r"[0-9\\=+*^_<>|]")
 _OPERATOR_IN_WORDS = re.compile(r"[-/!(\[]")
 _WORD = re.compile(r"[^\W\d_]{3}")
 _CODE = re.compile(
-    r"0[0-9]+|(?:[0-9]+|[A-Z]{2,})(?:-[0-9]+)+|(?=.*[A-Za-z][0-9])[A-Za-z0-9-]+"
+    r"0[0-9]+|(?:[0-9.]+|[A-Z]{2,})(?:-[0-9.]+)+|[A-Z](?:-[A-Z]){2,}|(?=.*[A-Za-z][0-9])[A-Za-z0-9-]+"
     r"|[0-9]+([./])[0-9]+(?:\1[0-9]+)+|(?:[0-9]+[ -])?[A-Z][a-z]{2}[ -][0-9][0-9 ,-]*"
 )
-"""Matches a code, such as "007", "555-0199" or "H2O", or a date, such as "3/4/2020" or "5 Jan 2020"."""
+"""Matches a code such as "007", "555-0199", "A-C-B" or "H2O", a range such as "1.5-2", or a date such as "3/4/2020"."""
+_ARTICLES = ("a", "an", "the")
 
 
 def unstyled(text: str) -> str:
@@ -46,25 +48,34 @@ def unstyled(text: str) -> str:
 def text_form(answer: str) -> str:
     r"""Return an answer without its styling, its optional spaces and the initial capitals of its words.
 
+    Words also lose a leading article, and synonyms get one spelling.
+
     Example:
         >>> text_form(r"\text{Red, blue}"), text_form("p - q"), text_form("3 7")
         ('red,blue', 'p-q', '3 7')
     """
-    text = without_initial_capital(unstyled(answer))
+    text = without_initial_capital(unstyled(answer.replace(r"\mu", "\u03bc")))
     if not any(map(str.isdigit, text)):  # After a number, case tells "MeV" from "meV".
         text = " ".join(map(without_initial_capital, text.split(" ")))
+        first, _, rest = text.partition(" ")
+        has_article = first in _ARTICLES and _WORD.match(rest) and is_only_words(rest)
+        text = rest if has_article else text
+        text = WORDS["synonyms"].get(text.lower(), text)
     return _OPTIONAL_SPACE.sub("", text)
 
 
 @lru_cache(maxsize=4096)
 def is_code(answer: str) -> bool:
-    """Return whether an answer is a code or a date, whose digits must not be evaluated.
+    """Return whether an answer is a code, a range or a date, whose digits must not be evaluated.
 
     Example:
         >>> [is_code(text) for text in ("007", "2024-01-05", "B12", "6-5i", "1/2", "1E5")]
         [True, True, True, False, False, False]
     """
-    text = "-".join(map(str.strip, unstyled(answer).split("-")))
+    text = unstyled(answer).replace("\u2013", "-")
+    if "-" in text[1:]:  # A range may have a unit, as in "10-12 hours".
+        text, _ = split_unit(respell(text.replace("\\$", "").replace("$", "")))
+    text = "-".join(map(str.strip, text.split("-")))
     return _CODE.fullmatch(text) is not None and (text.isdigit() or numeric_value(text) is None)
 
 

@@ -18,7 +18,7 @@ from importlib.resources import files
 from typing import Any
 
 from .exact_numbers import read_number
-from .spelling import split
+from .spelling import respell, split
 
 UNKNOWN = "?"
 """The prefix for words that follow a number but are not a known unit: "12 apples" has the unit "? apple"."""
@@ -77,14 +77,9 @@ _SYMBOLIC_UNIT = re.compile(
     rf"((?:\A|[=;]|, )[-+ ]*+(?>{_NUMBER_PART})++)((?>{_UNIT_LETTERS}|{_UNIT_SYMBOL})++)(?=[,;]|\Z)"
 )
 """Matches a number and a unit. Its letters must be upright or follow a micro sign, because others are variables."""
-_UNIT_SIGNS: tuple[tuple[re.Pattern[str], str], ...] = (
-    (re.compile(_UPRIGHT), r"\1"),
-    (re.compile(r"\\[,;:! ]|~|\\cdot"), " "),
-    (re.compile(r"\^\{(-?[0-9])\}"), r"^\1"),
-    (re.compile(r"\\[dt]?frac\s*\{\s*([^{}]*?)\s*\}\s*\{\s*([^{}]*?)\s*\}"), r"\1/\2"),
-    (re.compile(r"\s*(?:\\Omega|[\u03a9\u2126])"), "ohm"),
-    (re.compile(r"(?:\\mu|[\u00b5\u03bc])\s*(?=[A-Za-z])"), "u"),
-)
+_UNIT_MARKUP = {" }": "}", "{ ": "{", "}{": "/", r"\frac": "", r"\text": "", "{": "", "}": "", r"\cdot": " "}
+_GREEK_LETTERS = str.maketrans({"\u03a9": r"\Omega", "\u2126": r"\Omega", "\u00b5": r"\mu", "\u03bc": r"\mu"})
+_MICRO = re.compile(r"\\mu ?(?=[A-Za-z])")
 _UNIT_SIGN = re.compile(r"\\(?:Omega|mu|[dt]?frac)|[\u00b5\u03bc\u03a9\u2126]")
 
 
@@ -102,10 +97,14 @@ def _spell_out(found: re.Match[str]) -> str:
     number, unit = found[1], found[2]
     if not _UNIT_SIGN.search(unit) or not any(map(str.isdigit, number)):
         return found[0]
-    for pattern, replacement in _UNIT_SIGNS:
-        unit = pattern.sub(replacement, unit)
-    is_plain = unit.isascii() and "\\" not in unit and unit.strip()[:1].isalpha()
-    return rf"{number.rstrip()}\text{{ {unit.strip()}}}" if is_plain else found[0]
+    unit = respell(unit).translate(_GREEK_LETTERS)
+    for markup, replacement in _UNIT_MARKUP.items():
+        unit = unit.replace(markup, replacement)
+    unit = " ".join(unit.split())
+    unit = unit.replace(r" \Omega", r"\Omega").replace(r"\Omega", "ohm")
+    unit = _MICRO.sub("u", unit)
+    is_plain = unit.isascii() and "\\" not in unit and unit[:1].isalpha()
+    return rf"{number.rstrip()}\text{{ {unit}}}" if is_plain else found[0]
 
 
 def split_unit(text: str) -> tuple[str, str]:

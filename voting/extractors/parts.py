@@ -18,7 +18,12 @@ _NAME = re.compile(
 )
 """Matches the text between two boxes if it only names the second one, in the same sentence or list."""
 _CORRECTION = re.compile(r"(?i)\b(?:wait|actual(?:ly)?|correct(?:ion|ed)?|but|no|not|or)\b")
-_CONCLUSION = re.compile(r"(?i)\b(?:so|thus|therefore|hence|then|step|total|result|answer|final)\b")
+_NOT_A_NAME = re.compile(
+    r"(?i)\b(?:so|thus|therefore|hence|then|step|total|result|answer|final|revised|updated?|check|method|attempt)\b"
+)
+"""Matches a word that introduces a conclusion or another attempt instead of a part."""
+_WHOLE_ANSWERS = ("answer", "guess", "attempt", "draft")
+"""A box whose name ends in one of these words holds a whole answer, which a later box replaces."""
 
 
 def count_parts(leads: Sequence[str]) -> int:
@@ -51,11 +56,11 @@ def _part_numbers(text: str) -> set[str]:
 def _names_other_part(between: str, earlier: str) -> bool:
     """Return whether the text `between` two boxes gives the second another name than `earlier` gives the first."""
     found = _NAME.fullmatch(between) if len(between) <= _MAX_NAME_CHARACTERS else None
-    if found is None or _CORRECTION.search(found[1]) or _CONCLUSION.search(found[1]):
+    if found is None or _CORRECTION.search(found[1]) or _NOT_A_NAME.search(found[1]):
         return False
     before_box = earlier.rstrip().lower()
     earlier_name = before_box.removesuffix(" is").removesuffix(" are").rstrip(" :=")
-    return earlier_name != before_box and not earlier_name.endswith(found[1].strip().lower())
+    return earlier_name != before_box and not earlier_name.endswith((found[1].strip().lower(), *_WHOLE_ANSWERS))
 
 
 def join_parts(parts: Sequence[str]) -> str:

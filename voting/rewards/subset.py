@@ -7,7 +7,7 @@ stop early.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +17,7 @@ from quorum.configs.voting_sections import TrainSubsetSection
 from quorum.errors import ConfigError
 from quorum.types import Outcome, Tally
 
+from ..choices import label_of
 from ..election import lot
 from ..equivalence import EQUIVALENCES, Equivalence, make_equivalence
 from ..extract import BoundExtractor
@@ -161,6 +162,7 @@ def is_decided(
     section: VotingSection,
     extract: BoundExtractor,
     equivalence: Equivalence,
+    choices: Mapping[str, str] | None = None,
 ) -> Steps[bool]:
     """Return whether the finished completions already determine the pseudo-label of their group.
 
@@ -171,6 +173,9 @@ def is_decided(
     If an answer's extraction failed or timed out, the result is False until all completions have finished. The final
     vote repeats the extraction, which might then succeed and change the winner. The result is also False while
     the unfinished completions could still block the winner with ineligible answers.
+
+    `choices` holds the prompt's choices by label. The vote merges a choice's names, so such a prompt is decided early
+    only if each distinct answer is the label of another choice.
     """
     whole = [completion for completion in finished if completion.finish_reason != "abort"]
     remaining = num_completions - len(whole)
@@ -181,6 +186,8 @@ def is_decided(
         return False
     normalize = str if extract.is_canonical else equivalence.key
     counts = Counter(key for answer in answers if answer is not None and (key := normalize(answer)) is not None)
+    if remaining and choices and not extract.is_canonical and not _are_distinct_labels(counts, choices):
+        return False
     if remaining and counts:
         given = ineligible_of_finished(whole, ineligible).values()
         against = count_ineligible(answer and (normalize(answer) or None) for answer in given)
@@ -192,6 +199,11 @@ def is_decided(
     decided = rule.decided(options)
     assert decided is not None
     return decided(list(counts.values()), remaining)
+
+
+def _are_distinct_labels(answers: Collection[str], choices: Mapping[str, str]) -> bool:
+    labels = {label_of(answer, choices) for answer in answers} - {None}
+    return len(labels) == len(answers)
 
 
 def _describe_plugin(plugin: Plugin) -> str:

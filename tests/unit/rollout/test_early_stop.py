@@ -10,7 +10,7 @@ import pytest
 
 from quorum.rollout import sampler as module
 from quorum.rollout.sampler import Sampler
-from quorum.types import RolloutGroup
+from quorum.types import Declarations, RolloutGroup
 from tests.support.rollouts import fake_sampler, make_request
 
 NUM_COMPLETIONS = 16
@@ -22,13 +22,13 @@ class Voter:
     """A fake voting worker handle whose `decided.remote(...)` returns an awaitable."""
 
     def __init__(self, answer: Callable[[list[Any]], bool], seconds: float = 0.0) -> None:
-        self.calls: list[tuple[list[Any], int, str | None]] = []
+        self.calls: list[tuple[list[Any], int, str | None, Declarations]] = []
         self.num_open = self.most_open = 0
         self._answer, self._seconds = answer, seconds
         self.decided = self
 
-    def remote(self, texts: list[Any], num_completions: int, extractor: str | None) -> asyncio.Future[bool]:
-        self.calls.append((texts, num_completions, extractor))
+    def remote(self, texts: list[Any], count: int, extractor: str | None, declared: Declarations) -> asyncio.Future:
+        self.calls.append((texts, count, extractor, declared))
         return asyncio.ensure_future(self._reply(texts))
 
     async def _reply(self, texts: list[Any]) -> bool:
@@ -66,7 +66,8 @@ def test_only_vote_only_completions_stop_when_the_vote_is_decided() -> None:
             assert np.array_equal(one.token_ids, whole.token_ids[: len(one.token_ids)])
         else:
             assert (one.text, one.finish_reason) == (whole.text, whole.finish_reason)
-    texts, num_completions, extractor = voter.calls[-1]
+    texts, num_completions, extractor, declared = voter.calls[-1]
+    assert declared is REQUEST.prompt.declared
     assert (num_completions, extractor) == (NUM_COMPLETIONS, None)
     for index, text, finish_reason in texts:
         assert (text, finish_reason) == (calm.completions[index].text, calm.completions[index].finish_reason)
@@ -77,7 +78,7 @@ def test_only_one_query_is_in_flight_and_later_completions_are_batched() -> None
     calm, group = draw(voter)
     assert group.content_hash() == calm.content_hash()
     assert voter.most_open == 1
-    sizes = [len(texts) for texts, _, _ in voter.calls]
+    sizes = [len(texts) for texts, *_ in voter.calls]
     assert sizes == sorted(set(sizes)) and 1 < len(sizes) < NUM_COMPLETIONS
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from quorum.utils.choice_lists import listed_choices
 from quorum.voting.api import vote
 from quorum.voting.extract import Plugin, make_extractor
 from quorum.voting.inputs import group_of_texts
+from quorum.voting.service import Voter
 from quorum.voting.tally import Jury
 
 BIRD = "Which is a bird?\nA. trout\nB. wren"
@@ -42,6 +44,8 @@ def rewards_with_label(texts: list[str], label: str, **arguments: object) -> lis
         ("Plan A. It failed. Pick one: (a) trout, (b) wren", ["trout", "wren"]),
         (r"$\textbf{(A)}\ 5 \qquad \textbf{(B)}\ \frac{1}{2}$", ["5", r"\frac{1}{2}"]),
         (f"A. red\nB. blue\nC. green\nAnswer: A\n\n{BIRD}", ["trout", "wren"]),
+        ("Who?\nA. Susan B. Anthony\nB. John A. Smith", ["Susan B. Anthony", "John A. Smith"]),
+        (f"{BIRD}\nAnswer with (A) or (B) only.", ["trout", "wren"]),
         ("Find f(a) + f(b) for the point A. Be brief.", []),
     ],
 )
@@ -55,6 +59,10 @@ def test_choices_are_found_in_a_question(question: str, texts: list[str]) -> Non
         (BIRD, ["B", r"\text{Wren}", "wren", "A", "trout", "cod"], (0, 0, 0, 1, 1, 2)),
         ("Which is a bird?", ["B", "wren"], (0, 1)),
         ("Which blood type?\nA. B\nB. A\nC. none", ["A", "B", "C", "none"], (0, 1, 2, 2)),
+        (BIRD, ["B", "b", "A"], (0, 0, 1)),
+        (BIRD, ["B", "B. wren", r"\text{(B) Wren}", "A. wren"], (0, 0, 0, 1)),
+        ("How fast?\nA. c\nB. zero\nC. infinite", ["c", "C", "infinite"], (0, 1, 1)),
+        ("In lowest terms?\nA. 1/2\nB. 2/4", ["A", "1/2", "B", "2/4", "0.5"], (0, 0, 1, 1, 2)),
         pytest.param("A. 1/2\nB. 3", ["A", "0.5", r"\frac{1}{2}", "B", "3.0"], (0, 0, 0, 1, 1), marks=slow),
         pytest.param("A. 12 cm\nB. 12 m", ["A", "12 cm", "12", "B"], (0, 0, 1, 2), marks=slow),
     ],
@@ -65,6 +73,29 @@ def test_letter_and_text_of_a_choice_are_one_answer(prompt: str, answers: list[s
 
 def test_given_letter_rewards_the_text_of_its_choice() -> None:
     assert rewards_with_label(boxed("wren", "wren", "trout"), "B", prompts=[BIRD]) == [1, 1, 0]
+
+
+def is_decided(texts: list[str], num_completions: int, extractor: str, declared: Declarations) -> bool:
+    voter = Voter(VotingSection(extractor=Plugin(name=extractor), equivalence=Plugin(name="exact")))
+    finished = [(index, text, "stop") for index, text in enumerate(texts)]
+    try:
+        return asyncio.run(voter.decided(finished, num_completions, None, declared))
+    finally:
+        voter.stop()
+
+
+def test_early_stopping_waits_while_the_names_of_a_choice_could_win_together() -> None:
+    declared = Declarations(listed_choices(BIRD))
+    assert not is_decided(boxed(*"AAAABB", "wren", "wren"), 9, "boxed", declared)
+    assert is_decided(boxed(*"AAAABB"), 7, "boxed", declared)
+
+
+@slow
+def test_early_stopping_uses_the_types_of_the_prompts_tools() -> None:
+    call = "<tool_call>\n<function=ship>\n<parameter=zip>\n%s\n</parameter>\n</function>\n</tool_call>"
+    texts = [call % one for one in ("1.1", "1.1", "1.10", "1.10")]
+    assert is_decided(texts, 5, "tool_call", Declarations())
+    assert not is_decided(texts, 5, "tool_call", Declarations(tools={"ship": {"zip": {"type": "string"}}}))
 
 
 def config_with(row: dict[str, object], folder: Path, *overrides: str) -> RunConfig:
@@ -136,6 +167,10 @@ LAST_BOX = [
     "1) Add 2 and 3 to get \\boxed{5}.\n2) Add 2 to get \\boxed{7}.",
     "(a) fits, so \\boxed{5}.\nWait.\n(b) fits better: \\boxed{7}",
     "(a) \\boxed{5}\nCorrection:\n(a) \\boxed{7}",
+    r"My first guess is \boxed{5} and the right value is \boxed{7}.",
+    "Initial value: \\boxed{5}\nRevised: \\boxed{7}",
+    "Answer: \\boxed{5}\nOops: \\boxed{7}",
+    "Method 1: \\boxed{7}\nMethod 2: \\boxed{7}",
     r"We have f(a) = \boxed{5}. Then f(b) = \boxed{7}.",
 ]
 

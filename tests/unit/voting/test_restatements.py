@@ -78,13 +78,16 @@ EQUAL = [
     ("12", r"12\,\Omega"), ("12", r"12\,\mu\text{m}"), ("20", r"20 \, \frac{\text{m}}{\text{s}}"), ("12 Ω", "12 ohms"),
     ("12 μm", r"0.012\text{ mm}"), (r"12\ \mathrm{k\Omega}", r"12000\,\Omega"), ("4", r"R = 4\,\Omega"),
     ("9.8 m/s^2", r"9.8\,\dfrac{\mathrm{m}}{\mathrm{s}^{2}}"), ("20 m/s", r"72\,\frac{\text{km}}{\text{h}}"),
-    ("1.5 MPa", "1500 kPa"), ("24", r"24 \text{ (total)}"),
+    ("1.5 MPa", "1500 kPa"), ("24", r"24 \text{ (total)}"), ("ellipse", r"\text{An ellipse}"),
+    ("DNE", "D.N.E."), ("does not exist", r"\text{D.N.E.}"), (r"3\,\mu\text{F}", r"3 \mu F"), ("1011_2", "1011_{2}"),
+    ("10-12 hours", "10 - 12 hours"), ("3-2i", "-2i + 3"), ("1-2 x", "-2x+1"),
 ]  # fmt: skip
 DIFFERENT = [
     ("AB", "BA"), ("3 7", "37"), ("1, 2", "2, 1"), (r"\frac{1}{2}, 3", r"3, \frac{1}{2}"), ("cat/dog", "act/god"),
     ("2024-01-05", "2024-05-01"), ("3/4/2020", "6/8/2020"), ("5-Jan-2020", "6-Jan-2021"), ("555-1234", "556-1235"),
     ("B12", "12B"), ("e4", "4e"), ("CO", "Co"), ("2 3/4", "23/4"), ("2", "2 thirds"), ("2", r"2\mu"),
-    ("2", "2 n/m"),
+    ("2", "2 n/m"), ("1011_2", "1011"), ("10-12 hours", "8-10 hours"), ("1.5-2.5", "2.5-3.5"), ("2\u20131", "3\u20132"),
+    (r"\$5-\$10", r"\$10-\$15"), ("A-B-C", "A-C-B"), ("a b", "b"), ("12", r"12\mu^2"),
     ("2", r"2\mu m g"), ("20", r"20\frac{m}{s}"), (r"12\,\Omega", r"12\,\text{k}\Omega"), ("12 m", r"12\,\mu\text{m}"),
     (r"5\,\text{m}\Omega", r"5\,\text{M}\Omega"), (r"5\,\mathrm{meV}", r"5\,\mathrm{MeV}"),
     (r"4 \frac{\text{N}}{\text{m}}", r"4 \frac{\text{J}}{\text{m}}"),
