@@ -44,17 +44,38 @@ USED = {
         "vllm.v1.worker.gpu_worker.Worker": "check_health() init_weight_transfer_engine(init_info)",
     },
     "rollout/engines/vllm_completions.py": {"vllm.sampling_params.RequestOutputKind": "FINAL_ONLY"},
+    "rollout/engines/vllm_multi_step.py": {
+        "vllm.config.CUDAGraphMode": "FULL",
+        "vllm.forward_context": """
+            set_forward_context(attn_metadata, vllm_config, num_tokens, slot_mapping, is_padding, ...)
+        """,
+        "vllm.v1.outputs.AsyncModelRunnerOutput": "get_output() get_kv_connector_output()",
+        "vllm.v1.outputs.LogprobsLists": "logprob_token_ids logprobs sampled_token_ranks cu_num_generated_tokens",
+        f"{_RUNNER}.model_runner": """
+            prepare_pos_seq_lens(idx_mapping, query_start_loc, num_computed_tokens, pos, seq_lens)
+            combine_sampled_and_draft_tokens(input_ids, idx_mapping, last_sampled_tokens, query_start_loc, seq_lens,
+                prefill_len, draft_tokens, cu_num_logits, num_logits, ...)
+            build_slot_mappings_by_layer(slot_mappings, kv_cache_config)
+        """,
+        f"{_RUNNER}.model_runner.GPUModelRunner": """
+            prepare_inputs(scheduler_output, batch_req_state, batch_desc, num_active_loras) prepare_attn(input_batch)
+            sample_tokens(grammar_output) sample(hidden_states, input_batch, grammar_output)
+            postprocess_sampled(idx_mapping, sampled_tokens, num_sampled, num_rejected, query_start_loc, ...)
+            input_buffers req_states model_state attn_groups cudagraph_manager
+        """,
+    },
     "rollout/engines/vllm_routes.py": {
         "vllm.config.aux_output.AuxOutputConfig": "enable_return_routed_experts compact_layers",
         "vllm.engine.arg_utils.AsyncEngineArgs": "aux_output_config",
         "vllm.outputs.CompletionOutput": "routed_experts",
     },
     "rollout/engines/vllm_scheduler.py": {
-        "vllm.v1.core.sched.async_scheduler": "AsyncScheduler",
+        "vllm.v1.core.sched.async_scheduler.AsyncScheduler": "__init__(...) schedule(...) update_from_output(...)",
         "vllm.v1.core.sched.scheduler.Scheduler": """
             __init__(vllm_config, ...) schedule(...) _free_request(request, ...) make_stats(...) running waiting
             max_num_active_reqs current_step hash_block_size reset_preempted_req_ids kv_cache_config kv_cache_manager
-            add_request(request)
+            add_request(request) update_from_output(scheduler_output, model_runner_output) num_lookahead_tokens
+            has_mamba_layers
         """,
         "vllm.v1.core.sched.request_queue.RequestQueue": "prepend_request(request) remove_request(request)",
         "vllm.v1.core.sched.output.SchedulerOutput": "preempted_req_ids",

@@ -19,6 +19,8 @@ TEXTS = {page.relative_to(ROOT).as_posix(): page.read_text("utf-8") for page in 
 PLUGINS_PAGE = "docs/how-to/write-plugins.md"
 MIGRATION_PAGE = "docs/how-to/migrate.md"
 NO_SETTINGS = {"run.json", "run.log", "guard.jsonl", "report.html", "voting.election.lot"}
+REMOVED = {"voting.ineligible"}
+"""The settings that the changelog names because they were removed."""
 CONFIGURATIONS = [
     pytest.param(block, id=f"{name}-{index}")
     for name, text in TEXTS.items()
@@ -52,7 +54,8 @@ def test_documented_command_parses(line: str) -> None:
 
 def test_documented_settings_and_files_exist() -> None:
     text = "".join(text for name, text in TEXTS.items() if name != MIGRATION_PAGE)
-    settings = set(re.findall(rf"`((?:{'|'.join(RunConfig.model_fields)})\.[a-z_.]+)[:=`]", text)) - NO_SETTINGS
+    settings = set(re.findall(rf"`((?:{'|'.join(RunConfig.model_fields)})\.[a-z_.]+)[:=`]", text))
+    settings -= NO_SETTINGS | REMOVED
     assert len(settings) > 100 and [name for name in sorted(settings) if not is_setting(name)] == []
     files = re.findall(r"`((?:configs|data|orchestration|tests)/[\w./-]+)`", text)
     assert len(files) > 8 and [file for file in files if not (ROOT / file).exists()] == []

@@ -77,7 +77,7 @@ def test_every_data_option_is_trained_on_and_held_out():
 
 def test_every_path_and_data_set_in_a_list_is_used():
     def prompts(data):
-        request = resolve_arguments(None, [], model="./m", train_dataset=data)
+        request = resolve_arguments(None, ["run.dir=a"], model="./m", train_dataset=data)
         sources = quorum.load_config(request.config, request.overrides).data.train
         return [[row.values["prompt"] for row in read_rows(one, None)] for one in sources]
 
