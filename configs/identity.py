@@ -186,7 +186,7 @@ def config_identity_hash(config: RunConfig) -> str:
 
     The hash has 32 hex digits. It ignores operational settings, such as the number of samplers or steps.
     """
-    return _hash(config_identity(config))
+    return hash_fields(config_identity(config))
 
 
 def identity_differences(old: RunConfig, new: RunConfig) -> list[str]:
@@ -216,7 +216,7 @@ def result_hash(config: RunConfig) -> str:
     Only the last two components of a path are hashed. Moving `runs/sort/base` to `/data/sort/base` keeps the hash, but
     switching to `runs/reverse/base` changes it.
     """
-    return _hash(result_fields(config))
+    return hash_fields(result_fields(config))
 
 
 def result_differences(old: RunConfig, new: RunConfig) -> list[str]:
@@ -253,7 +253,8 @@ def _hashed_fields(config: RunConfig) -> dict[str, Any]:
     return {name: value for name, value in fields if is_hashed(name, value)}
 
 
-def _hash(fields: dict[str, Any]) -> str:
+def hash_fields(fields: dict[str, Any]) -> str:
+    """Hash settings that are given as JSON values keyed by dotted name."""
     return hashlib.blake2b(json.dumps(fields, sort_keys=True, ensure_ascii=True).encode(), digest_size=16).hexdigest()
 
 

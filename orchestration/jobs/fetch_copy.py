@@ -1,6 +1,6 @@
 """Restore a retried job's run directory from `run.copy_to` when the local disk is empty.
 
-    python -m quorum.orchestration.jobs.fetch_copy RUN_DIR CONFIG [overrides]
+    python -m quorum.orchestration.jobs.fetch_copy RUN_DIR [CONFIG] [overrides]
 
 The supervisor runs this as a child process, so that it does not have to import the configuration or storage libraries.
 The exit code is 0 if the run was restored or there is nothing to restore.

@@ -96,6 +96,18 @@ def resume_overrides(arguments: Sequence[str]) -> list[str]:
     return [word for word in overrides if word.partition("=")[0].strip() != "run.dir"]
 
 
+def _editable_file(arguments: Sequence[str]) -> str | None:
+    """Return the CONFIG among the arguments of `quorum train` if it is a file that only the user changes.
+
+    A resume of a stored run rewrites that run's `config.yaml`, and those changes must not reach another run.
+    """
+    config = config_argument(arguments)
+    if config is None or not os.path.isfile(config):
+        return None
+    is_stored = Path(config).name == "config.yaml" and Path(config).with_name("run.json").is_file()
+    return None if is_stored else config
+
+
 class Supervisor:
     """Restarts one run's driver until it succeeds, is stopped or has no retries left."""
 
@@ -140,8 +152,8 @@ class Supervisor:
             return code
         was_started = (resume or again) and self._is_started()
         kept = resume_overrides(arguments) if resume else []
-        if was_started and arguments and os.path.isfile(arguments[0]):
-            kept = [arguments[0], *kept]
+        if was_started and (file := _editable_file(arguments)):
+            kept = [file, *kept]
         attempt, is_first, reached, missing_since = 0, True, self._latest_checkpoint(), None
         while True:
             code = self._run_child(

@@ -46,6 +46,7 @@ from .run_split import with_resumed_split
 from .same_data import check_same_prompts, has_same_data
 from .steering import last_settings, refuse_fixed_changes, with_own_evaluation_limit
 from .stretch_text import describe_stretch
+from .unrecorded_edits import refuse_unrecorded_edit
 from .user_changes import UserChanges, find_changes
 
 _LOG = logging.getLogger(__name__)
@@ -79,6 +80,7 @@ def resumed_changes(source: str | Path | RunConfig | None, overrides: Sequence[s
     _refuse_another_place(path, given, overrides)
     changes = find_changes(path, given, overrides, source)
     old, words = changes.last, changes.words
+    refuse_unrecorded_edit(path, old)
     new = _without_store_of_original(path, changes.config, old, overrides)
     new = _with_values_of_run(with_replaced_files(new, old, words), old)
     is_fork = may_take_other_data(path, new)

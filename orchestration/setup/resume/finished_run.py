@@ -36,9 +36,10 @@ def finished_config(source: str | Path | RunConfig | None, overrides: Sequence[s
     if has_other_length or not (has_all_steps or has_used_its_hours(path, config)):
         return None
     if steered := steered_settings(last_settings(path, last_config(path)), config):
+        longer = f"set run.num_steps to more than {config.run.num_steps}" if has_all_steps else "raise run.max_hours"
         raise ConfigError(
-            f"Run {path} has finished with other values for {', '.join(steered)}. To train on with the new ones, set "
-            f"run.num_steps to more than {config.run.num_steps}. To train with them from the start, change run.dir."
+            f"Run {path} has finished with other values for {', '.join(steered)}. To train on with the new ones, "
+            f"{longer}. To train with them from the start, change run.dir."
         )
     with temporary_offline_mode():
         prompts, groups = load_training_prompts(config, load_tokenizer(config.model))

@@ -21,6 +21,7 @@ from ...records.run_dir import already_exists_error, is_vacant, read_info
 from ...records.store import is_url
 from ...records.stretches import Stretch, read_stretches, values_before, with_values
 from .stretch_text import stretches_in_force
+from .unrecorded_edits import refuse_unrecorded_edit
 
 
 def fork_directory(parent: Path, checkpoint: str | Path, overrides: Sequence[str]) -> str:
@@ -54,6 +55,7 @@ def plan_fork(parent: Path, checkpoint: str | Path, overrides: Sequence[str]) ->
     if step not in checkpoint_steps(parent):
         raise DataError(f"Run {parent} has gone back behind {checkpoint}. Give a checkpoint up to checkpoints/latest.")
     last = last_config(parent)
+    refuse_unrecorded_edit(parent, last)
     edits = [edit for edit in config_edits(parent, last) if not edit.startswith("run.copy_to=")]
     kept, undone = _split_stretches(parent, step)
     config = changed(with_values(last, values_before(undone)), {"run.copy_to": ""})

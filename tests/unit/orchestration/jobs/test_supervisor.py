@@ -162,6 +162,20 @@ def test_resumed_submission_passes_its_file_but_no_preset(
     assert attempts(tmp_path) == [*[f"--resume {tmp_path} {file} {kept}c=3"] * 2, f"--resume {tmp_path} {kept}c=3"]
 
 
+@pytest.mark.parametrize("has_config", [True, False])
+def test_resumed_submission_passes_no_stored_file_of_another_run(
+    tmp_path: Path, driver: list[str], has_config: bool
+) -> None:
+    (tmp_path / "codes").write_text("0")
+    (tmp_path / "other").mkdir()
+    for name in ("run.json", "other/run.json", "other/config.yaml"):
+        (tmp_path / name).write_text("{}")
+    config = [str(tmp_path / "other/config.yaml")] if has_config else []
+    process = supervise(tmp_path, driver, "--resume", "--", *config, "a.b=1", f"run.dir={tmp_path}")
+    process.communicate(timeout=SECONDS)
+    assert attempts(tmp_path) == [f"--resume {tmp_path} a.b=1"]
+
+
 @pytest.mark.parametrize("how", ["--resume", "--again"])
 def test_a_run_that_lost_its_node_waits_for_its_resources(tmp_path: Path, driver: list[str], how: str) -> None:
     (tmp_path / "codes").write_text("4 4 0")

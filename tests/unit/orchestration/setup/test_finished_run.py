@@ -7,6 +7,7 @@ import pytest
 import quorum
 from quorum.data.model_files import load_tokenizer
 from quorum.errors import ConfigError, DataError
+from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.inputs import load_training_prompts
 from quorum.orchestration.setup.resume.finished_run import finished_config
@@ -39,6 +40,16 @@ def test_finished_run_returns_its_result_and_is_unchanged(words, tmp_path):
 
 def test_run_with_more_steps_to_train_is_not_finished(words, tmp_path):
     assert finished_config("demo", [*words, "run.num_steps=2"], tmp_path / "run") is None
+
+
+def test_changed_run_that_reached_its_time_limit_is_told_to_raise_it(words, tmp_path):
+    path, longer = tmp_path / "run", ["run.num_steps=9", "run.max_hours=1"]
+    run_dir = RunDir.resume(path, stored_config(path, longer), longer)
+    with run_dir.recording_end():
+        run_dir.record_time_limit(1)
+    assert finished_config(None, [], path) is not None
+    with pytest.raises(ConfigError, match=r"raise run\.max_hours"):
+        finished_config(None, ["learner.learning_rate=0.5"], path)
 
 
 def test_result_is_not_returned_for_other_settings_or_prompts(words, tmp_path):

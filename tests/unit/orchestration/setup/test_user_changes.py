@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
 
@@ -10,8 +11,10 @@ import pytest
 
 from quorum.configs.choices import Choice
 from quorum.configs.dictionaries import as_override
+from quorum.configs.identity import config_identity_hash
 from quorum.configs.load import read_yaml
 from quorum.configs.run_sections import OPEN_END
+from quorum.configs.sections import changed
 from quorum.configs.setting_names import differing_settings
 from quorum.errors import ConfigError
 from quorum.inputs.options import with_options
@@ -20,7 +23,8 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.plan_text import summary_lines
-from tests.support.checkpoints import checkpoints, save
+from quorum.orchestration.setup.resume.unrecorded_edits import refuse_unrecorded_edit
+from tests.support.checkpoints import checkpoints, save, state
 from tests.support.started_runs import MODEL, begin, edit, write_prompts
 
 pytestmark = pytest.mark.slow
@@ -63,6 +67,30 @@ def test_edit_that_cannot_carry_on_is_refused(file, change):
     for source in {file, FILE}:
         with pytest.raises(ConfigError, match=f"different values for {change.partition('=')[0]}"):
             resume(source=source)
+
+
+@pytest.mark.parametrize(("change", "earlier"), [("run.seed=5", "1234"), ("data.shuffle=false", "true")])
+def test_edit_that_cannot_carry_on_is_refused_in_a_run_of_an_earlier_release(change, earlier):
+    identity_hash = config_identity_hash(begin(FILE, "run.seed=1234").config)
+    made = checkpoints(RUN)
+    made.save(replace(state(2), identity_hash=identity_hash), {}, {})
+    made.finish_pending()
+    resume("learner.learning_rate=1e-7")
+    (RUN / "origins.json").unlink()
+    assert check_run(None, [], RUN).config.run.seed == 1234
+    edit(STORED, change)
+    for words, target in (([], RUN), (["run.dir=new"], "run/checkpoints/step-000002")):
+        with pytest.raises(ConfigError, match=f"has {change}, but the run has trained with {earlier}"):
+            check_run(None, words, target)
+
+
+def test_commit_that_an_earlier_release_has_recorded_is_no_edit():
+    config = begin(FILE).config
+    made = checkpoints(RUN)
+    made.save(replace(state(2), identity_hash=config_identity_hash(config)), {}, {})
+    made.finish_pending()
+    (RUN / "origins.json").unlink()
+    refuse_unrecorded_edit(RUN, changed(config, {"model.revision": "a" * 40}))
 
 
 @pytest.mark.parametrize(("is_edited", "is_older"), [(False, False), (True, False), (False, True)])
