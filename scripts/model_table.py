@@ -81,7 +81,7 @@ def _cells(name: str, folder: str, lora_rank: int) -> str:
     @cache
     def config(gpus: int) -> RunConfig:
         words = [*SETTINGS, f"model.path={folder}", f"learner.lora.rank={lora_rank}", f"cluster.num_gpus={gpus}"]
-        run = resolve("auto", words, Machine.of(hardware(gpus)))
+        run = resolve(None, ["run.dir=unused", *words], Machine.of(hardware(gpus)))
         run.require_complete()
         return run.config
 

@@ -133,7 +133,7 @@ def mode_notes(config: RunConfig, checked: Preflight) -> list[str]:
         f"run.mode=train_only: training on {len(checked.source.places):,} stored groups from {checked.source.path}, "
         "without generating new ones."
     ]
-    if config.learner.old_source == "current":
+    if config.learner.old_source == "current" and config.learner.importance.mode == "off":
         notes.append(
             "All stored groups are treated as on-policy (importance ratio 1). After the first step, that holds only "
             "when repeating the original run. Set learner.old_logprobs=rollout to use the stored log-probabilities."

@@ -313,7 +313,8 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
         print_escaped(format_summary(figures))
         print_escaped(result, flush=True)
     if chart != NO_CHART:
-        page = format_chart_page(result.figures, f"Benchmark of {options['config']}", result.machine)
+        title = f"Benchmark of {options['config'] or 'the defaults'}"
+        page = format_chart_page(result.figures, title, result.machine)
         Path(chart).write_text(page, encoding="utf-8")
         print_status(f"wrote the chart to {chart}")
     return result

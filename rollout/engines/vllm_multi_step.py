@@ -85,6 +85,7 @@ class MultiStepRunner:
         tables, slots = runner.prepare_attn(batch)
         cache = runner.kv_cache_config
         attention = runner.model_state.prepare_attn(batch, mode, tables, slots, runner.attn_groups, cache)
+        own_inputs = runner.model_state.prepare_inputs(batch, runner.req_states)  # This also fills a graph's buffers.
         if mode == CUDAGraphMode.FULL:
             return runner.cudagraph_manager.run_fullgraph(self._graph)
         with set_forward_context(
@@ -94,7 +95,8 @@ class MultiStepRunner:
             slot_mapping=model_runner.build_slot_mappings_by_layer(slots, cache),
             is_padding=batch.is_padding,
         ):
-            return runner.model(input_ids=batch.input_ids, positions=batch.positions, inputs_embeds=None)
+            inputs = {"input_ids": batch.input_ids, "positions": batch.positions, **own_inputs}
+            return runner.model(**{"inputs_embeds": None, "intermediate_tensors": None, **inputs})
 
 
 class _JoinedOutput(AsyncModelRunnerOutput):

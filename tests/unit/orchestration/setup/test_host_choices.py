@@ -41,9 +41,9 @@ def test_voting_workers_need_free_cores_and_respect_the_user(tmp_path, monkeypat
 @pytest.mark.parametrize(
     ("model", "gpu", "overrides", "expected"),
     [
-        ("Qwen/Qwen2.5-0.5B", H200, [], 32768),
-        ("Qwen/Qwen2.5-0.5B", H200, ["learner.max_tokens_per_micro_batch=16384"], 16384),
-        ("Qwen/Qwen2.5-0.5B", ("NVIDIA L40S", 46068), [], 16384),
+        ("Qwen/Qwen3-0.6B", H200, [], 32768),
+        ("Qwen/Qwen3-0.6B", H200, ["learner.max_tokens_per_micro_batch=16384"], 16384),
+        ("Qwen/Qwen3-0.6B", ("NVIDIA L40S", 46068), [], 16384),
         (MODEL, H200, [], 16384),
     ],
 )
