@@ -157,7 +157,7 @@ def _vote(
     judged = judged if grader is None else judged.model_copy(update={"equivalence": Plugin(name=grader)})
     is_one_batch = any(choice.section.batch.keep_fraction < 1 or is_balanced(choice.section) for choice in choices)
     columns = stored.columns(choices)
-    judge = Grader(judged, plugins, stored.config, columns, stored.declarations())
+    judge = Grader(judged, plugins, stored.config, columns, stored.declarations(), grader)
     with judge, Votes(choices, plugins) as votes:
         with Task(stored.count_groups(), "groups") as task:
             for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch, columns=columns):
@@ -188,7 +188,7 @@ def _vote(
             print_escaped(f"Wrote the votes to {out}")
         references, note = _load_ground_truth(stored, [*votes.asked], answers, judged)
         by = (
-            f" Accuracies use the {judged.equivalence.name} equivalence (change it with --grader)."
+            f" Accuracies use the {judge.equivalence.name} equivalence (change it with --grader)."
             if references and answer_kind(judged) in (AnswerKind.SHORT, AnswerKind.TEXT)
             else ""
         )

@@ -55,6 +55,7 @@ class Grader:
         run: RunConfig | None = None,
         columns: Mapping[str, Mapping[str, Any]] | None = None,
         declared: Callable[[str], Declarations] | None = None,
+        equivalence: str | None = None,
     ) -> None:
         """Create a grader that extracts and compares answers as the voting settings in `section` specify.
 
@@ -64,11 +65,13 @@ class Grader:
             run: the run's configuration. It is needed if data sources set their own extractor or SQL databases.
             columns: the data columns of each prompt, by prompt ID. None reads them from the run's data.
             declared: gives the choices and tools of the prompt with an ID. None reads them from the run's data.
+            equivalence: the name of the equivalence to grade with. With None, it follows from `section`.
 
         Raises:
             ConfigError: the extractor or the equivalence is unknown.
         """
-        reading = section.for_comparing(_grading_equivalence(section))
+        self.equivalence = _grading_equivalence(section) if equivalence is None else Plugin(name=equivalence)
+        reading = section.for_comparing(self.equivalence)
         self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
         self._given_columns = columns
         self._declared = declared or DeclarationReader.of_run(run).get

@@ -43,7 +43,7 @@ def test_voting_workers_need_free_cores_and_respect_the_user(tmp_path, monkeypat
     [
         ("Qwen/Qwen3-0.6B", H200, [], 32768),
         ("Qwen/Qwen3-0.6B", H200, ["learner.max_tokens_per_micro_batch=16384"], 16384),
-        ("Qwen/Qwen3-0.6B", ("NVIDIA L40S", 46068), [], 16384),
+        ("Qwen/Qwen3-0.6B", H100, [], 16384),
         (MODEL, H200, [], 16384),
     ],
 )
@@ -51,5 +51,6 @@ def test_only_a_small_model_with_spare_memory_gets_larger_micro_batches(
     tmp_path, monkeypatch, model, gpu, overrides, expected
 ):
     use_machine(monkeypatch, gpus_of(*gpu, 1), host_bytes=2e12)
+    overrides = [*overrides, "rollout.prompts_per_step=8", "data.max_prompt_tokens=64"]
     run = resolve(DEFAULTS, [*inputs_for(tmp_path, model), "rollout.max_completion_tokens=512", *overrides])
     assert run.config.learner.max_tokens_per_micro_batch == expected
