@@ -35,7 +35,6 @@ from .choosers.memory import (
     choose_for_unknown_gpus,
     choose_for_untraced_model,
     choose_larger_cpu_cache,
-    choose_larger_micro_batch,
     choose_memory_settings,
 )
 from .choosers.selection import choose_selection
@@ -86,7 +85,6 @@ CHOOSERS: tuple[Chooser, ...] = (
     choose_thinking_limit,
     choose_fastest_layout,
     choose_upper_limit,
-    choose_larger_micro_batch,
     choose_voting_workers,
     choose_sync_buckets,
     choose_kl_sample_limit,
@@ -100,7 +98,6 @@ RESIZE_CHOOSERS: tuple[Chooser, ...] = (
     choose_for_untraced_model,
     choose_memory_settings,
     choose_fastest_layout,
-    choose_larger_micro_batch,
     choose_voting_workers,
     choose_sync_buckets,
 )

@@ -8,12 +8,12 @@ from dataclasses import replace
 from itertools import product
 
 from quorum.configs.choices import Choice, choices_of, with_choices
-from quorum.configs.schema import LearnerSection, RunConfig
+from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
 from ...planning.capacity import MemoryLimit, gpu_limit
 from ...planning.fit_suggestions import GB, LORA_RANK, required_host_bytes
-from ...planning.gpu_budget import is_colocated, sampler_memory
+from ...planning.gpu_budget import sampler_memory
 from ...planning.kv_cache import KvCache
 from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus, usual_layout
 from ...planning.memory import GIB, sharded_policy, untraced_note
@@ -31,8 +31,6 @@ CACHED_SHARE = 0.75
 MAX_CPU_CACHE_GIB = 4
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
-SMALL_LAYER_PARAMETERS = 20e6
-"""With smaller layers, a GPU computes a micro-batch of the default size faster than its host launches the kernels."""
 
 
 def choose_for_unknown_gpus(draft: Draft) -> None:
@@ -173,22 +171,6 @@ def pass_choices(config: RunConfig) -> Iterator[list[Choice]]:
             tokens = max(least, tokens // 2)
             reason = "larger micro-batches do not fit in memory"
             yield [*recompute, Choice("learner.max_tokens_per_micro_batch", tokens, reason)]
-
-
-def choose_larger_micro_batch(draft: Draft) -> None:
-    """Double a small model's micro-batches on GPUs, if that costs neither recomputation nor an engine's sleep."""
-    config, limit = draft.config, draft.limit
-    if limit is None or limit.hardware is None or not draft.with_learner or config.learner.gradient_checkpointing:
-        return
-    shape, tokens = limit.shape, config.learner.max_tokens_per_micro_batch
-    layer_parameters = (shape.num_parameters - shape.vocabulary * shape.hidden) / shape.layers
-    if layer_parameters >= SMALL_LAYER_PARAMETERS or tokens != LearnerSection().max_tokens_per_micro_batch:
-        return
-    values = {"learner.max_tokens_per_micro_batch": 2 * tokens}
-    larger = changed(config, values)
-    sleeps = is_colocated(config) and sampler_memory(larger, shape, device_bytes=limit.num_bytes).sleeps
-    if limit.fits(larger) and not sleeps:
-        draft.propose(values, "smaller micro-batches of this model would leave the GPU waiting for its host")
 
 
 def choose_cpu_cache(draft: Draft) -> None:

@@ -1,4 +1,4 @@
-"""Tests that the voting service and the micro-batches are sized for the host."""
+"""Tests that the voting service is sized from the batch and the free CPUs."""
 
 import pytest
 
@@ -8,7 +8,6 @@ from tests.support.machines import gpus_of, inputs_for, use_cluster, use_machine
 
 MODEL = "Qwen/Qwen2.5-Math-1.5B"
 H100 = ("NVIDIA H100", 81559)
-H200 = ("NVIDIA H200", 143771)
 
 
 def resolved(folder, *overrides):
@@ -35,22 +34,3 @@ def test_voting_workers_need_free_cores_and_respect_the_user(tmp_path, monkeypat
     use_machine(monkeypatch, gpus_of(*H100, 2), cores=cores, host_bytes=2e12)
     config = resolved(tmp_path, "rollout.prompts_per_step=800", override)
     assert config.voting.service.num_replicas == expected and config.learner.max_kl_sample_tokens is None
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("model", "gpu", "overrides", "expected"),
-    [
-        ("Qwen/Qwen3-0.6B", H200, [], 32768),
-        ("Qwen/Qwen3-0.6B", H200, ["learner.max_tokens_per_micro_batch=16384"], 16384),
-        ("Qwen/Qwen3-0.6B", H100, [], 16384),
-        (MODEL, H200, [], 16384),
-    ],
-)
-def test_only_a_small_model_with_spare_memory_gets_larger_micro_batches(
-    tmp_path, monkeypatch, model, gpu, overrides, expected
-):
-    use_machine(monkeypatch, gpus_of(*gpu, 1), host_bytes=2e12)
-    overrides = [*overrides, "rollout.prompts_per_step=8", "data.max_prompt_tokens=64"]
-    run = resolve(DEFAULTS, [*inputs_for(tmp_path, model), "rollout.max_completion_tokens=512", *overrides])
-    assert run.config.learner.max_tokens_per_micro_batch == expected
