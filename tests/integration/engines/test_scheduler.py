@@ -29,7 +29,9 @@ def test_a_burst_that_overfills_the_cache_repeats_little_work(config: Any) -> No
 
 
 @pytest.mark.parametrize("kind", [{"is_async": True}, {"window": 64}])
-def test_other_kinds_of_engine_repeat_less_work_too(config: Any, kind: dict[str, Any]) -> None:
+def test_other_kinds_of_engine_repeat_less_work_too(config: Any, kind: dict[str, Any], monkeypatch: Any) -> None:
+    # Multi-step decoding makes more passes, but cheaper ones, so their number would not compare.
+    monkeypatch.setattr("quorum.rollout.engines.vllm_scheduler.MAX_PASSES", 1)
     plain, ours = (run(make_scheduler(config, 300, admits=on, **kind), burst(1, 24), 3000) for on in (False, True))
     assert ours.tokens < 0.87 * plain.tokens and ours.passes < 1.15 * plain.passes
 

@@ -83,6 +83,8 @@ def run(scheduler: Any, work: Work, limit: int = 320) -> Counts:
     from vllm.v1.outputs import ModelRunnerOutput
     from vllm.v1.request import Request
 
+    from quorum.rollout.engines.vllm_multi_step import EXTRA_PASSES
+
     init_none_hash(sha256)
     params = SamplingParams(max_tokens=limit, stop_token_ids=[END], extra_args={ROLE: "train"})
     hasher, left, counts, in_flight = get_request_block_hasher(BLOCK, sha256), {}, Counts(), deque()
@@ -92,15 +94,17 @@ def run(scheduler: Any, work: Work, limit: int = 320) -> Counts:
         scheduler.add_request(Request(name, prompt, params, None, block_hasher=hasher))
     while scheduler.has_unfinished_requests():
         in_flight.append(output := scheduler.schedule())
-        counts.tokens += output.total_num_scheduled_tokens
-        counts.passes += 1
+        extra = getattr(output, EXTRA_PASSES, 0)
+        counts.tokens += output.total_num_scheduled_tokens * (1 + extra)
+        counts.passes += 1 + extra
         counts.preemptions += len(output.preempted_req_ids)
         if scheduler.scheduler_config.async_scheduling and len(in_flight) < 2:
             continue
         output = in_flight.popleft()
         rows = list(output.num_scheduled_tokens)
-        left |= {name: left[name] - 1 for name in rows}
-        sampled = [[int(name) if left[name] > 0 else END] for name in rows]
+        passes = range(1, 2 + getattr(output, EXTRA_PASSES, 0))
+        sampled = [[int(name) if left[name] > number else END for number in passes] for name in rows]
+        left |= {name: left[name] - len(passes) for name in rows}
         result = ModelRunnerOutput(req_ids=rows, sampled_token_ids=sampled)
         counts.stats += [one.scheduler_stats for one in scheduler.update_from_output(output, result).values()]
     return counts
