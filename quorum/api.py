@@ -22,7 +22,7 @@ from quorum.orchestration.setup.resume.finished_run import finished_config
 from .analysis.evaluation import read_evaluation
 from .analysis.report.report import write_report
 from .inputs.arguments import resolve_arguments
-from .migration import REMOVED_PRESETS
+from .migration import migrated_source
 from .utils.terminal import print_status
 
 
@@ -123,8 +123,7 @@ def train(
         StoppedByGuard: the guard detected a collapse and is configured to stop. A checkpoint was saved first.
     """
     began = time.monotonic()
-    if resume and config in REMOVED_PRESETS:  # A stored run with functions is resumed by the script that started it.
-        config = None
+    config = migrated_source(config) if resume else config
     on_step = Callbacks(callbacks or ())
     datasets = {"train_dataset": train_dataset, "eval_dataset": eval_dataset}
     source, words, resumed = resolve_arguments(

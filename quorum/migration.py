@@ -214,6 +214,13 @@ def migrated_settings(settings: Record) -> dict[str, Any]:
     return _migrated_section(settings, "", dict(flattened(settings)))
 
 
+def migrated_source(config: Any) -> Any:
+    """Return a resume's `config` without a removed preset. A run with functions resumes through its own script."""
+    if isinstance(config, Mapping) and config.get("extends") in REMOVED_PRESETS:
+        return {name: value for name, value in config.items() if name != "extends"}
+    return None if config in REMOVED_PRESETS else config
+
+
 def migrated_arguments(words: Sequence[str]) -> Sequence[str]:
     """Return a stored job's arguments of `quorum train` without a removed preset. They include its own `run.dir`."""
     return words[1:] if words and words[0] in REMOVED_PRESETS else words

@@ -26,6 +26,7 @@ NO_LINEAGE = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
             {"voting.ineligible": "abstain", "voting.truncated": "abstain"},
             {"voting.truncated": "abstain"},
         ),
+        (migration.migrated_source, {"extends": "auto", "run.dir": "a"}, {"run.dir": "a"}),
         (migration.migrated_workload, {"config": "auto", "steps": 3}, {"config": None, "steps": 3}),
         (
             migration.migrated_experiment_run,
