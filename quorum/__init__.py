@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from .offline.review import review
 
 __all__ = ["evaluate", "load_config", "read_groups", "read_ledger", "read_metrics", "review", "train", "vote"]
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 _HOMES = {
     "evaluate": "offline.evaluate_model:evaluate",
