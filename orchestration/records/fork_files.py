@@ -157,7 +157,7 @@ class ForkFiles:
         for edit in self._edits:
             apply_override(settings, edit)
         write_atomic(folder / "config.yaml", write_yaml(settings))
-        write_origins(folder, read_origins(self.parent), self._config)
+        write_origins(folder, read_origins(self.parent).rewound_to(self._config), self._config)
         write_stretches(folder, self._stretches)
 
 

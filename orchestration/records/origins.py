@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import json
+from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
+from functools import reduce
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.load import find_file, own_tree
+from quorum.configs.dictionaries import as_override
+from quorum.configs.identity import STEERABLE, is_under
+from quorum.configs.load import apply_override, find_file, own_tree
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import hide_secrets
+from quorum.configs.sections import merged
 from quorum.utils.storage import write_atomic
+from quorum.utils.trees import flattened
 
 from .record_file import read_record
 
@@ -24,7 +30,7 @@ class Origins:
     own: tuple[str, ...] | None = None
     """The settings that the user or a preset has set, or None if they are unknown. Quorum may choose the others."""
     files: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """The user's settings in each file that a start or a resume has named, by file name."""
+    """The user's settings in each file that a start or a resume has named, by file name. The latest comes last."""
     knows_all_files: bool = False
     """Whether `files` goes back to the run's first start."""
     settings: dict[str, Any] = field(default_factory=dict)
@@ -34,7 +40,28 @@ class Origins:
         """Return the record with the present content of `source`."""
         if source is None:
             return self
-        return replace(self, files=self.files | {file_name(source): hide_secrets(own_tree(source))})
+        name = file_name(source)
+        others = {other: tree for other, tree in self.files.items() if other != name}
+        return replace(self, files=others | {name: hide_secrets(own_tree(source))})
+
+    def applied_from(self, source: str | Path | RunConfig) -> dict[str, Any] | None:
+        """Return the settings that files have given since `source` was last named, or None if it never was."""
+        names = list(self.files)
+        if file_name(source) not in names:
+            return None
+        since = names[names.index(file_name(source)) :]
+        return reduce(merged, (self.files[name] for name in since))
+
+    def rewound_to(self, config: RunConfig) -> Origins:
+        """Return the record for a fork at the earlier settings `config`. Later edits of a file count as edits again."""
+        earlier = dict(flattened(config.model_dump(mode="json")))
+        latest = dict(flattened(self.settings))
+        files = deepcopy(self.files)
+        for tree in files.values():
+            for name, value in list(flattened(tree)):
+                if is_under(name, STEERABLE) and name in earlier and value == latest.get(name):
+                    apply_override(tree, as_override((name, earlier[name])))
+        return replace(self, files=files)
 
 
 def file_name(source: str | Path | RunConfig) -> str:

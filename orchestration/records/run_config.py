@@ -24,7 +24,7 @@ from quorum.utils.trees import flattened
 
 from .choice_files import read_choices
 from .input_record import with_recorded_commit
-from .origins import file_name, read_origins
+from .origins import read_origins
 from .run_dir import read_info
 from .stored_split import with_stored_split
 from .stretches import steerable_values, with_values
@@ -110,7 +110,7 @@ def file_edits(path: Path, source: str | Path | RunConfig) -> tuple[list[str], l
         content, a value that differs from an override may be older than that override, and so does not apply.
     """
     origins = read_origins(path)
-    seen = origins.files.get(file_name(source))
+    seen = origins.applied_from(source)
     before = read_tree(path / "config.yaml")[0] if seen is None else seen
     edits = dict(edits_between(before, own_tree(source)))
     undated = names_in(typed_overrides(path)) if seen is None and not origins.knows_all_files else set()

@@ -56,6 +56,14 @@ def test_fork_inherits_the_history_and_the_settings_of_its_checkpoint():
     assert begin(None, resume=NEW).config == stored_config(NEW)
 
 
+def test_fork_takes_the_values_of_a_file_that_its_parent_read_after_the_checkpoint():
+    file = Path("my.yaml")
+    file.write_text(f"run: {{dir: run}}\nmodel: {{path: {MODEL}}}\nlearner: {{learning_rate: 1.0e-7}}\n")
+    begin(file, resume=RUN)
+    config = begin(file, "run.dir=new", resume=CHECKPOINT).config
+    assert config.learner.learning_rate == 1e-7 and not config.run.copy_to
+
+
 def test_fork_keeps_the_rollback_number_of_its_checkpoint():
     GuardRecord(RUN).add(Intervention(branch=0, step=7, kind="alarm", score=1, reason="", rollback_to=6))
     made = checkpoints(RUN, keep=9)

@@ -59,6 +59,18 @@ def test_latest_change_wins_whether_it_was_typed_or_edited():
     assert resume(source=FILE).learner.learning_rate == 3e-6
 
 
+def test_returning_to_an_earlier_file_restores_its_values():
+    other = Path("other.yaml")
+    edit(FILE, "learner.learning_rate=1e-5")
+    other.write_text(FILE.read_text())
+    edit(other, "learner.learning_rate=1e-6")
+    begin(FILE)
+    assert resume(source=other).learner.learning_rate == 1e-6
+    assert resume(source=FILE).learner.learning_rate == 1e-5
+    resume("learner.learning_rate=3e-6")
+    assert resume(source=FILE).learner.learning_rate == 3e-6
+
+
 @pytest.mark.parametrize("change", ["run.seed=5", "learner.algorithm=grpo"])
 @pytest.mark.parametrize("file", [FILE, STORED])
 def test_edit_that_cannot_carry_on_is_refused(file, change):
