@@ -87,7 +87,7 @@ def simulated_bytes(config, directory):
         offloader.restore()
         return before, after
 
-    new, resumed = (gpu_node.SimulatedModels(node, gpu) for _ in range(2))
+    new, resumed = (gpu_node.SimulatedModels(node, gpu, None) for _ in range(2))
     new.allocate(with_moments=False)
     found = {"start": measure(new)}
     new.run(None, None)
