@@ -11,6 +11,7 @@ import numpy as np
 
 from quorum.configs.reward_sections import LABEL_PARAMETERS
 from quorum.errors import ConfigError
+from quorum.text.choice_lists import listed_choices
 from quorum.types import (
     Completion,
     Message,
@@ -18,7 +19,6 @@ from quorum.types import (
     RolloutGroup,
     VersionSpan,
 )
-from quorum.utils.choice_lists import listed_choices
 
 from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions
 

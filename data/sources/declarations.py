@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.errors import DataError
+from quorum.text.choice_lists import listed_choices
 from quorum.text.response_templates import parameter_schemas
 from quorum.types import Declarations
-from quorum.utils.choice_lists import listed_choices
 
 from .columns import MISSING, Row, detect_prompt_column, lookup
 from .identity import resolved, row_ids, source_identities

@@ -273,7 +273,7 @@ def _resolve_run(
     from ..inputs.options import with_options
 
     config, overrides = split_arguments(options["config"], options["overrides"])
-    if config is None and options["model"] is None:
+    if config is None and options["model"] is None and not overrides:
         raise ConfigError(
             "`quorum bench run` needs a preset name, a YAML file or --model and --data, as in "
             "`quorum bench run my.yaml --samplers 1,2`."

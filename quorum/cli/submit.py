@@ -101,7 +101,7 @@ def submit(
 
     upload, environment = parse_job_options(working_dir, runtime_env, env)
     config, overrides = split_arguments(config, overrides)
-    if config is None and model is None:
+    if config is None and model is None and not overrides:
         raise ConfigError("There is nothing to submit. Name a preset or a YAML file, or pass --model and --data.")
     wanted = submission_from_config(
         config,

@@ -85,6 +85,7 @@ def test_model_and_data_need_no_preset(submitted, monkeypatch):
     inputs = ["--model", MODEL, "--data", "sub/p.csv"]
     assert not exit_code("submit", "run.dir=/shared/a", *inputs)
     assert split(submitted.call_args.args[1].words) == split_of_train()
+    assert not exit_code("submit", "run.dir=/shared/a", f"model.path={MODEL}", "data.train.0.path=sub/p.csv")
     assert not exit_code("bench", "run", "run.seed=3", *inputs)
     assert "run.seed=3" in measure.call_args.args[0]["overrides"]
     assert not exit_code("plan", *inputs)
@@ -97,6 +98,8 @@ def test_benchmark_has_the_same_split_and_repeatable_options(monkeypatch):
     assert options.keys() == {"config", "overrides", "samplers", "steps", "warm_up"}
     assert split(options["overrides"]) == split_of_train()
     assert load_config(None, options["overrides"]).run.dir == "runs/bench"
+    assert not exit_code("bench", "run", *options["overrides"]), "a job gets only these overrides"
+    assert measure.call_args.args[0] == options
 
 
 @pytest.mark.slow

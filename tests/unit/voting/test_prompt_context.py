@@ -16,8 +16,8 @@ from quorum.data.prompts.loading import load_prompts
 from quorum.data.sources.declarations import DeclarationReader
 from quorum.orchestration.driver.groups.votes import prompt_data
 from quorum.orchestration.monitoring.audit.grader import Grader
+from quorum.text.choice_lists import listed_choices
 from quorum.types import Declarations, RevealedLabel
-from quorum.utils.choice_lists import listed_choices
 from quorum.voting.api import vote
 from quorum.voting.extract import Plugin, make_extractor
 from quorum.voting.inputs import group_of_texts
