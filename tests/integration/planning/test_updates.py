@@ -1,4 +1,4 @@
-"""Tests that `auto` shares a rollout among several updates without changing the amount of training."""
+"""Tests that a default run shares a rollout among several updates without changing the amount of training."""
 
 import json
 from operator import attrgetter

@@ -1,4 +1,4 @@
-"""The real driver runs the preset `auto` on a simulated GPU, with a policy whose answers follow a script."""
+"""The real driver runs the defaults on a simulated GPU, with a policy whose answers follow a script."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The real driver trains with `auto` on simulated GPUs, and the user gives only their number."""
+"""The real driver trains with the defaults on simulated GPUs, and the user gives only their number."""
 
 import math
 

@@ -186,7 +186,7 @@ def test_auto_finishes_without_overrides(tmp_path, model, name, mib, num_gpus, h
 
 
 def train_mixture(folder: Path, model: str, num_gpus: int, host_gb: float, *overrides: str) -> GpuNode:
-    """Train `auto` on H100s in nodes of eight, and return the simulated machine."""
+    """Train with the defaults on H100s in nodes of eight, and return the simulated machine."""
     node = node_of(model, "h100", num_gpus, host_bytes=host_gb * 1e9, gpus_per_host=8)
     inputs = ("run.", "model.", "data.", "evaluation.data", "report.")
     words = [word for word in overrides_for(folder, load_config("srt"), model) if word.startswith(inputs)]

@@ -1,4 +1,4 @@
-"""The README's command with the preset `auto`, as close to a GPU run as a CPU allows.
+"""The README's command with the defaults, as close to a GPU run as a CPU allows.
 
 Training is asynchronous and in bfloat16. vLLM runs in the sampler's actor and spawns its core, which
 schedules asynchronously, as it does on GPUs.

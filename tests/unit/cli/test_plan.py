@@ -162,7 +162,7 @@ def test_measured_cost_of_a_pass_gives_the_time_of_the_longest_completion(model:
 
 @pytest.fixture
 def auto(tmp_path: Path) -> list[str]:
-    """Return the arguments of a run for which `auto` chooses a tensor parallel size of 4."""
+    """Return the arguments of a run for which Quorum chooses a tensor parallel size of 4."""
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
     return [DEFAULTS, f"model.path={tmp_path}", "data.train.0.path=unused.jsonl", "rollout.max_completion_tokens=3072"]
 
