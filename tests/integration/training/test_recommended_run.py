@@ -22,7 +22,7 @@ from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.types import EndState
 from tests.support.defaults import DEFAULTS
-from tests.support.integration.chaos import TITLES, processes
+from tests.support.integration.chaos import TITLES
 from tests.support.integration.exact_runs import data_folder
 from tests.support.integration.newest_python import newest_python
 from tests.support.integration.reference_gap import assert_gap_is_only_rounding
@@ -43,6 +43,12 @@ class Run:
     path: Path
     engine_parents: list[str]
     """The title of the process that started each vLLM core."""
+
+
+def spawned_cores(driver: int) -> list[psutil.Process]:
+    """Return the driver's spawned descendants, of which vLLM's core is the first. It cannot always set its title."""
+    commands = {one: " ".join(one.cmdline()) for one in psutil.Process(driver).children(recursive=True)}
+    return [one for one, command in commands.items() if "spawn_main" in command or TITLES["engine"] in command]
 
 
 @pytest.fixture(scope="module", params=["one worker", *others("two tensor-parallel workers", "newest Python")])
@@ -66,7 +72,7 @@ def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     parents: list[str] = []
     while not parents and process.poll() is None and time.monotonic() - began < RUN_SECONDS:
         with suppress(psutil.Error):
-            parents = [" ".join(core.parent().cmdline()) for core in processes(process.pid, "engine")]
+            parents = [" ".join(core.parent().cmdline()) for core in spawned_cores(process.pid)]
         time.sleep(0.5)
     done = finish(process, began)
     assert done.code == 0, done.output[-3000:]
