@@ -69,7 +69,9 @@ class GatedRun:
             for process in self.processes():
                 with suppress(psutil.Error):
                     listening = [one for one in process.net_connections("tcp") if one.status == psutil.CONN_LISTEN]
-                    self.listeners |= {(process.name(), one.laddr.ip) for one in listening}
+                    is_spawned = "spawn_main" in " ".join(process.cmdline())  # It cannot always set its title.
+                    name = "VLLM" if is_spawned else process.name()
+                    self.listeners |= {(name, one.laddr.ip) for one in listening}
             time.sleep(0.02)  # A single vLLM worker listens only briefly.
             self.process.poll()
 
