@@ -76,11 +76,11 @@ STYLES = {
 
 
 def combinations():
-    """Pair every extractor with every equivalence that suits it. Most pairs that start workers are extra cases."""
+    """Pair every extractor with every equivalence that suits it. Most pairs start workers, so they are slow."""
     for extractor in EXTRACTORS:
         for equivalence in EQUIVALENCES:
             if (equivalence == "sql") == (extractor == "sql"):
-                is_main = equivalence in ("exact", "sql")
+                is_main = (extractor, equivalence) in (("auto", "exact"), ("sql", "sql"))
                 yield pytest.param(extractor, equivalence, marks=() if is_main else pytest.mark.slow)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import re
+import shutil
 import threading
 import time
 from collections.abc import Iterator
@@ -27,11 +28,17 @@ from tests.support.run_builder import audited_run, close_step, evaluate, group_o
 EVIL = "</pre><script>document.title='taken'</script>"
 
 
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[InspectServer]:
-    run = tmp_path / "run"
+@pytest.fixture(scope="module")
+def graded_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    run = tmp_path_factory.mktemp("graded") / "run"
     steps = {0: {0: ["7", "7", "3", None], 1: ["1", "8", "1", "1"]}, 1: {0: ["3", "3", "7", EVIL], 1: ["1"] * 4}}
     audited_run(run, steps, Role.TRAIN)
+    return run
+
+
+@pytest.fixture
+def server(graded_run: Path, tmp_path: Path) -> Iterator[InspectServer]:
+    run = shutil.copytree(graded_run, tmp_path / "run")
     made = InspectServer(run, run)
     thread = threading.Thread(target=made.serve_forever, args=(0.01,), daemon=True)
     thread.start()

@@ -68,7 +68,8 @@ def gradient(policy, lengths, continues=()):
     return torch.cat([one.grad.flatten() for one in policy.parameters() if one.requires_grad])
 
 
-@pytest.mark.parametrize("lora_rank", [0, *others(4)])
+@pytest.mark.slow
+@pytest.mark.parametrize("lora_rank", [0, 4])
 def test_training_compiles_nothing_after_the_check_and_gives_the_plain_gradient(graphs, lora_rank):
     policy = prepared(f"learner.lora.rank={lora_rank}")
     plain = prepared(f"learner.lora.rank={lora_rank}", "learner.gradient_checkpointing=true")
