@@ -1,4 +1,4 @@
-# Applies the default limits on the size of an update to a task that it was not chosen on.
+# Applies the default limits on the size of an update to a task that they were not chosen on.
 title: The default small updates on SQL queries with SmolLM2-360M-Instruct
 base:
   preset: tasks/queries

@@ -1,4 +1,4 @@
-# Applies the default limits on the size of an update to a task that it was not chosen on.
+# Applies the default limits on the size of an update to a task that they were not chosen on.
 title: The default small updates on sums in symbols with SmolLM2-135M-Instruct
 base:
   preset: short/sums
