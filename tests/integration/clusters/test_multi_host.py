@@ -131,7 +131,7 @@ def task(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     prompts = tmp_path / "sums.jsonl"
     prompts.write_text("".join(json.dumps({"prompt": f"What is {n + 2} + 2?"}) + "\n" for n in range(STEPS * PROMPTS)))
     short = ["data.max_prompt_tokens=64", "rollout.max_completion_tokens=32"]
-    return [f"model.path={model}", f"data.train.0.path={prompts}", *short]
+    return [f"model.path={model}", f"data.train.0.path={prompts}", "evaluation.data=[]", *short]
 
 
 def train_arguments(task: list[str], run: Path, num_samplers: int) -> list[str]:
