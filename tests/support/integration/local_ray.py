@@ -18,7 +18,9 @@ def local_ray() -> Any:
     """
     if not _kept:
         import ray
+        from ray._private.authentication_test_utils import reset_auth_token_state
 
+        reset_auth_token_state()  # Ray may have cached the token of an earlier test.
         start_ray(watchdog.new_mark("ray"), num_cpus=NUM_CPUS, log_to_driver=False)
         _kept.append(ray)
     return _kept[0]
