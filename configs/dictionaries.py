@@ -13,10 +13,10 @@ from pydantic import BaseModel
 from quorum.errors import ConfigError
 
 from .aliases import canonical_name
-from .load import write_yaml_value
 from .schema import RunConfig
 from .sections import Plugin
 from .validation import section_at
+from .yaml_text import write_yaml_value
 
 Source = str | Path | RunConfig | None
 """A preset name, a YAML file or a loaded configuration."""

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.load import YamlError, read_yaml
 from quorum.configs.secrets import refuse_secrets
+from quorum.configs.yaml_text import YamlError, read_yaml
 from quorum.errors import ConfigError, nearest, one_line
 from quorum.utils.text_files import read_text
 

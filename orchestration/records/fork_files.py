@@ -12,9 +12,10 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 
-from quorum.configs.load import apply_override, write_yaml
+from quorum.configs.load import apply_override
 from quorum.configs.places import PLACES_FILE
 from quorum.configs.schema import RunConfig
+from quorum.configs.yaml_text import write_yaml
 from quorum.host.scratch import is_writable
 from quorum.learner.checkpoint import MANIFEST
 from quorum.types import Role

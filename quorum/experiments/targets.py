@@ -13,9 +13,10 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, TypeAdapter, ValidationError, model_validator
 
-from quorum.configs.load import PRESET_DIR, read_yaml
+from quorum.configs.load import PRESET_DIR
 from quorum.configs.sections import NonNegativeFloat, NonNegativeInt, Section
 from quorum.configs.validation import describe
+from quorum.configs.yaml_text import read_yaml
 from quorum.orchestration.monitoring.metrics import check_names
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 

@@ -22,10 +22,11 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from quorum.configs.load import YamlError, load_config, read_yaml
+from quorum.configs.load import load_config
 from quorum.configs.schema import ColumnNames, DataSource, RunConfig, VotingSection
 from quorum.configs.sections import changed
 from quorum.configs.trust import run_of_config
+from quorum.configs.yaml_text import YamlError, read_yaml
 from quorum.data.ground_truth.references import References, load_references
 from quorum.data.sources.columns import Row, row_key
 from quorum.data.sources.declarations import DeclarationReader

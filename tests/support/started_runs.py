@@ -6,7 +6,8 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from quorum.configs.load import apply_override, read_yaml, write_yaml
+from quorum.configs.load import apply_override
+from quorum.configs.yaml_text import read_yaml, write_yaml
 from quorum.orchestration.driver.training import _open_directory
 from quorum.orchestration.records.choice_files import append_choices
 from quorum.orchestration.setup.checked_run import CheckedRun, check_run

@@ -8,7 +8,8 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from quorum.configs.load import load_config, write_yaml
+from quorum.configs.load import load_config
+from quorum.configs.yaml_text import write_yaml
 from quorum.orchestration.records.run_reader import RunReader
 from tests.support.integration.exact_runs import assert_same
 from tests.support.integration.run_helpers import history, quorum

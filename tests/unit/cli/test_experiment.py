@@ -11,7 +11,7 @@ import quorum.experiments.runner as arms
 import quorum.experiments.runner as offline
 import quorum.experiments.runner as runner
 from quorum.cli.experiment import experiment
-from quorum.configs.load import write_yaml
+from quorum.configs.yaml_text import write_yaml
 from quorum.errors import ConfigError, DataError, StageError
 
 

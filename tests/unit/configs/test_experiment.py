@@ -8,7 +8,7 @@ import pytest
 
 from quorum.configs.experiment import EXPERIMENT_DIR, experiment_names, load_experiment
 from quorum.configs.identity import result_differences, result_hash
-from quorum.configs.load import write_yaml
+from quorum.configs.yaml_text import write_yaml
 from quorum.errors import ConfigError
 from quorum.experiments.figures import FIGURES
 from quorum.experiments.runner import arm_runs

@@ -11,16 +11,9 @@ from pydantic import Field
 
 import quorum
 from quorum.configs.aliases import ALIASES, canonical_name
-from quorum.configs.load import (
-    dump_config,
-    import_plugins,
-    load_config,
-    preset_names,
-    read_yaml,
-    source_like,
-    write_yaml,
-)
+from quorum.configs.load import dump_config, import_plugins, load_config, preset_names, source_like
 from quorum.configs.validation import field_names
+from quorum.configs.yaml_text import read_yaml, write_yaml
 from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 

@@ -9,8 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from quorum.cli.main import run
-from quorum.configs.load import YamlError, read_yaml
 from quorum.configs.schema import DataSource
+from quorum.configs.yaml_text import YamlError, read_yaml
 from quorum.data.sources.conversation import validate_text
 from quorum.data.sources.rows import read_rows
 from quorum.errors import DataError

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from quorum.cli.main import load_command
-from quorum.configs.load import read_yaml
 from quorum.configs.schema import RunConfig
+from quorum.configs.yaml_text import read_yaml
 from quorum.orchestration.config_loader import load_run_config
 from tests.unit.docs.pages import ROOT, blocks, is_setting
 

@@ -8,8 +8,8 @@ import pytest
 
 from quorum.configs.experiment import load_experiment
 from quorum.configs.identity import result_fields
-from quorum.configs.load import write_yaml
 from quorum.configs.sections import changed
+from quorum.configs.yaml_text import write_yaml
 from quorum.errors import ConfigError, StageError
 from quorum.experiments.figures import FIGURES, RunCurves
 from quorum.experiments.report import Provenance, Results, gather

@@ -12,7 +12,8 @@ import typer
 
 from quorum.cli.experiment import experiment
 from quorum.configs.identity import has_result_fields, result_fields
-from quorum.configs.load import load_config, write_yaml
+from quorum.configs.load import load_config
+from quorum.configs.yaml_text import write_yaml
 from quorum.errors import DataError, Interrupted, StageError
 from quorum.experiments import runner
 from quorum.orchestration.records.jsonl import append_rows

@@ -9,6 +9,7 @@ import yaml
 from quorum.configs import load, trust
 from quorum.configs.load import follows_other_rules, load_config
 from quorum.configs.sections import changed
+from quorum.configs.yaml_text import read_yaml
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir, read_info
@@ -42,7 +43,7 @@ def start(*overrides: str) -> None:
 
 
 def edit(file: Path, *overrides: str) -> None:
-    tree = load.read_yaml(file.read_text())
+    tree = read_yaml(file.read_text())
     for override in overrides:
         assert not load.apply_override(tree, override)
     file.write_text(json.dumps(tree))

@@ -12,10 +12,10 @@ import pytest
 from quorum.configs.choices import Choice
 from quorum.configs.dictionaries import as_override
 from quorum.configs.identity import config_identity_hash
-from quorum.configs.load import read_yaml
 from quorum.configs.run_sections import OPEN_END
 from quorum.configs.sections import changed
 from quorum.configs.setting_names import differing_settings
+from quorum.configs.yaml_text import read_yaml
 from quorum.errors import ConfigError
 from quorum.inputs.options import with_options
 from quorum.orchestration.driver.settings import RunSettings
