@@ -35,6 +35,7 @@ from .checkpoint_writer import CheckpointWriter
 from .devices import DEVICES
 from .memory import min_over_ranks, storage_of
 from .model.deferred import fill, is_deferred
+from .single_rank import accumulate_directly
 
 
 def weights_dtype(section: LearnerSection) -> torch.dtype:
@@ -85,10 +86,6 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
         # ZeRO-3 would keep some models' routers in float32, unlike the other stages and earlier checkpoints.
         config["data_types"] = {"grad_accum_dtype": "fp32", "keep_in_fp32_modules": []}
         config["communication_data_type"] = "fp32"  # Reducing in bfloat16 would round away part of the gradient.
-        if section.skips_reduction:
-            # One rank has nothing to sum. These options avoid four copies of the gradient per micro-batch.
-            config["communication_data_type"] = "bf16"
-            config["zero_optimization"]["reduce_scatter"] = False
     if section.offload != "none":
         place = {"device": "cpu", "pin_memory": DEVICES[device].has_streams}
         config["zero_optimization"]["offload_optimizer"] = place
@@ -243,6 +240,8 @@ class ZeroEngine:
         is_float32 = weights_dtype(section) == torch.float32
         if is_float32 and section.stage in (1, 2) and section.offload == "none":
             self._drop_masters()
+        if section.skips_reduction and not is_float32:
+            accumulate_directly(self._engine.optimizer)
         # With one rank and ZeRO off, DeepSpeed's gradient reduction would only copy every gradient needlessly.
         self._skips_reduction = section.stage == 0 and self.world_size == 1
         self._coalesces = section.stage == 2 and is_float32 and gradient_bytes <= MAX_COALESCED_BYTES

@@ -115,13 +115,13 @@ class Packing:
         """
         self.bounds = devices.to_device(np.cumsum([0, *lengths], dtype=np.int32), device)
         """The offset at which each sequence starts, then the total length. Lengths (3, 2) give [0, 3, 5]."""
-        self.keys = Keys.of(contexts, device) if any(self.pasts) else None
+        self.make_keys = functools.cache(functools.partial(Keys.of, contexts, device))
+        self.keys = self.make_keys() if any(self.pasts) else None
         """The indices for copying a shared prefix's keys and values to every sequence that continues the prefix.
 
-        None if no prefix is shared.
+        They may be None if no prefix is shared.
         """
-        self.key_bounds = self.bounds if self.keys is None else self.keys.bounds
-        """The offset at which each sequence's keys start, then their total number. Copied prefixes are included."""
+        self.max_queries = max(lengths)
         self.max_keys = max(map(sum, zip(self.pasts, lengths, strict=True)))
         """The largest number of keys of any sequence, including its shared prefix."""
         self.tiles = functools.cache(functools.partial(plan_tiles, lengths, contexts))
@@ -130,8 +130,13 @@ class Packing:
         """Returns the indices that put a margin of a given width before each sequence, and those that remove it."""
 
     @property
+    def key_bounds(self) -> Tensor:
+        """The offset at which each sequence's keys start, then their total number. Copied prefixes are included."""
+        return self.bounds if self.keys is None else self.keys.bounds
+
+    @property
     def kernel_layout(self) -> KernelLayout:
-        return KernelLayout(self.bounds, self.key_bounds, max(self.lengths), self.max_keys)
+        return KernelLayout(self.bounds, self.key_bounds, self.max_queries, self.max_keys)
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
@@ -238,7 +243,7 @@ def packed_attention(
         raise TypeError("Packed attention needs the `packing` argument. Run the model through learner.model.packed.")
     if attention_mask is not None or kwargs.get("position_bias") is not None:
         raise TypeError("Packed attention does not support attention masks or position biases. Pass None for both.")
-    device, window = query.device, sliding_window or _configured_window(module)
+    device, window = query.device, sliding_window or configured_window(module)
     if torch.is_autocast_enabled(device.type):  # The rotary embedding returns float32 tensors even under autocast.
         query, key, value = (states.to(torch.get_autocast_dtype(device.type)) for states in (query, key, value))
     q, k, v = (states.transpose(1, 2) for states in (query, key, value))
@@ -255,6 +260,14 @@ def packed_attention(
     return choose_kernel(packing, q, v, window)(packing, q, k, v, scaling, window), None
 
 
+def is_traceable(query: Tensor, options: Mapping[str, Any]) -> bool:
+    """Return whether a call of `packed_attention` needs only torch's kernel, which a compiled graph can contain."""
+    device = query.device
+    dtype = torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else query.dtype
+    has_kernel = _suits_kernel(query, options.get("softcap")) and devices.has_varlen_kernel(device, dtype)
+    return has_kernel and options.get("s_aux") is None and not FASTER_KERNELS
+
+
 def _suits_kernel(query: Tensor, softcap: float | None) -> bool:
     return softcap is None and query.shape[-1] <= devices.MAX_FLASH_HEAD_DIM
 
@@ -263,7 +276,7 @@ def kernel_shape(module: nn.Module, query: Tensor, value: Tensor, options: Mappi
     """Return the shape with which a call of `packed_attention` would use the variable-length kernel, or None."""
     if not _suits_kernel(query, options.get("softcap")):
         return None
-    window = options.get("sliding_window") or _configured_window(module)
+    window = options.get("sliding_window") or configured_window(module)
     return AttentionShape(query.shape[1], value.shape[1], query.shape[3], window > 0)
 
 
@@ -278,12 +291,14 @@ def _attention_by_runs(
     return torch.cat([blockwise_attention(*run, sinks, options) for run in runs], dim=1)
 
 
-def _configured_window(layer: nn.Module) -> int:
+def configured_window(layer: nn.Module) -> int:
     """Return the size of an attention layer's sliding window according to its configuration, or 0 if it has none.
 
     Some models, such as PhiMoE, put their window only into the attention mask, which packed attention does not get.
     As in vLLM, the window applies to all layers if the configuration lists no layer types.
     """
+    if hasattr(layer, "quorum_window"):  # Compiled layers could not share their code if they read their own index.
+        return layer.quorum_window
     config = getattr(layer, "config", None)
     kinds, index = getattr(config, "layer_types", None), getattr(layer, "layer_idx", None)
     if kinds and (index is None or kinds[index] != "sliding_attention"):
@@ -296,7 +311,7 @@ def choose_kernel(packing: Packing, query: Tensor, value: Tensor, window: int) -
 
     `window` is the size of the layer's sliding window, or 0 if it has none.
     """
-    if max(packing.lengths) <= MIN_TOKENS_FOR_FASTER_KERNEL or query.shape[3] != value.shape[3]:
+    if not FASTER_KERNELS or packing.max_queries <= MIN_TOKENS_FOR_FASTER_KERNEL or query.shape[3] != value.shape[3]:
         return variable_length_attention
     shape = AttentionShape(query.shape[2], value.shape[2], query.shape[3], window > 0)
     return FASTER_KERNELS.get(shape, variable_length_attention)

@@ -1,7 +1,7 @@
 """Compiles the learner's functions and decoder layers for a GPU.
 
-A compiled layer fuses its norms, rotary embeddings, activations and residual sums. Attention stays outside the compiled
-code, because the layout of a packed row consists of Python values that change with every micro-batch.
+A compiled layer fuses its norms, rotary embeddings, activations and residual sums. With torch's attention kernel, a
+layer is one graph. Other kinds of attention split it into four, each of which costs time on the host.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from transformers import AttentionInterface
 from transformers.modeling_layers import GradientCheckpointingLayer
 
-from .attention import KINDS, PACKED, packed_attention
+from .attention import KINDS, PACKED, configured_window, is_traceable, packed_attention
 
 OPTIONS = {
     "compile_threads": 1,
@@ -47,8 +47,16 @@ def can_compile_layers(model: Any) -> bool:
 def compile_layers(model: nn.Module) -> None:
     """Compile each decoder layer for any number of tokens. Layers of one class share their compiled code."""
     torch._dynamo.config.specialize_float = True
-    AttentionInterface.register(PACKED, torch.compiler.disable(packed_attention))
+    torch.fx.experimental._config.use_duck_shape = False  # Sizes that happen to be equal must not stay tied.
+    untraced = torch.compiler.disable(packed_attention)
+
+    def attention(module: nn.Module, query: Tensor, *rest: Any, **options: Any) -> Any:
+        return (packed_attention if is_traceable(query, options) else untraced)(module, query, *rest, **options)
+
+    AttentionInterface.register(PACKED, attention)
     for layer in _layers(model):
+        for module in layer.children():
+            module.quorum_window = configured_window(module)
         layer.forward = functools.partial(_forward, layer.forward, compiled(layer.forward, dynamic=True))
 
 
@@ -57,5 +65,7 @@ def _layers(model: Any) -> list[nn.Module]:
 
 
 def _forward(plain: Callable[..., Any], fused: Callable[..., Any], hidden: Tensor, *rest: Any, **options: Any) -> Any:
+    packing = options["packing"]
+    packing.keys = packing.make_keys()  # A row without shared prefixes would otherwise need another compilation.
     is_dummy = hidden.shape[-2] == 1  # torch would compile separate kernels for a single token.
     return (plain if is_dummy else fused)(hidden, *rest, **options)

@@ -86,14 +86,14 @@ class ModelCheck:
         self.rounding_errors = {name: _relative_error(plain[name], one) for name, one in self._expected.items()}
 
     def errors(self, kernel: str) -> dict[str, float]:
-        """Return the relative error of each result against float32, with only the kernel named `kernel` in use."""
+        """Return the relative error of each result against float32, with the kernel named `kernel` in use."""
         sample, kernels = self._copy(), [kernel]
         if kernel == devices.LIGER:
             devices.apply_liger(sample.model)
         if kernel == devices.COMPILED_LAYERS:
             compile_layers(sample.model)
             self._warm_up(sample)
-            kernels.append(devices.VARLEN_ATTENTION)  # The plain attention's output would need another compilation.
+            kernels += devices.ON_BY_DEFAULT  # Other kernels than in training would need another compilation.
         found = self._results(sample, kernels)
         return {name: _relative_error(found[name], expected) for name, expected in self._expected.items()}
 

@@ -191,7 +191,7 @@ def flash_attention_4(
         *(states.squeeze(0) for states in (query, key, value)),
         cu_seqlens_q=packing.bounds,
         cu_seqlens_k=packing.key_bounds,
-        max_seqlen_q=max(packing.lengths),
+        max_seqlen_q=packing.max_queries,
         max_seqlen_k=packing.max_keys,
         softmax_scale=scaling,
         causal=True,

@@ -181,6 +181,9 @@ PUBLISHED = {
     "qwen2.5-32b": model_sizes(5120, 27648, 64, 40, 8, 152064),
     "qwen2.5-72b": model_sizes(8192, 29568, 80, 64, 8, 152064),
     "llama-3.1-8b": model_sizes(4096, 14336, 32, 32, 8, 128256, model_type="llama", max_position_embeddings=131072),
+    "qwen3-1.7b": model_sizes(
+        2048, 6144, 28, 16, 8, 151936, model_type="qwen3", max_position_embeddings=40960, tie_word_embeddings=True
+    ),
     "qwen3-14b": model_sizes(5120, 17408, 40, 40, 8, 151936, model_type="qwen3", max_position_embeddings=40960),
 }
 

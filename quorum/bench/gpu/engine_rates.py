@@ -23,12 +23,11 @@ from ..models import make_request
 from ..results import Figures
 from .runs import run_of_demo
 from .stage import LIMIT_SECONDS, StageJob
-from .workloads import RandomWorkload, cached_model, random_workload
+from .workloads import LONG, TINY, RandomWorkload, cached_model, random_workload
 
 WARM_UP_TOKENS = 8
 FULL_BATCH_DIVISOR = 16
 """The factor by which the limit is lowered, so that most completions run to it and the batch stays nearly full."""
-LONG_PROMPTS, LONG_TOKENS = 12, 6144
 _ONLY_FOR_TRAINING = ("weight_transfer_config", "worker_extension_cls", "logprobs_mode", "scheduler_cls")
 Rollout = Sequence[GroupRequest]
 
@@ -66,15 +65,14 @@ def invariant_rate(job: StageJob) -> Figures:
 
 def fp8_cache(job: StageJob) -> Figures:
     """Measure the speedup of long completions from an FP8 KV cache, and the gap of the demo's run with that cache."""
-    work = replace(random_workload(job), mean_tokens=None)
-    if not job.is_tiny:
-        work = replace(work, batch=replace(work.batch, prompts=LONG_PROMPTS, max_tokens=LONG_TOKENS))
+    work = replace(TINY, mean_tokens=None) if job.is_tiny else LONG
     settings = _sampler_settings(job, work)
     rollouts = _rollouts(work, work.batch.max_tokens)
     [usual] = _rates(job, "usual", serve_sampler, settings, rollouts)
     [fp8] = _rates(job, "fp8", serve_sampler, replace(settings, engine_options={"kv_cache_dtype": "fp8"}), rollouts)
-    run = run_of_demo(job, "rollout.engine.options.kv_cache_dtype=fp8")
-    return {"fp8_speedup": fp8 / usual, "tokens_per_second": fp8, **run}
+    figures = {"fp8_speedup": fp8 / usual, "tokens_per_second": fp8}
+    job.save(figures)
+    return {**figures, **run_of_demo(job, "rollout.engine.options.kv_cache_dtype=fp8")}
 
 
 def _sampler_settings(job: StageJob, work: RandomWorkload) -> SamplerSettings:

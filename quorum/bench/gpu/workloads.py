@@ -65,6 +65,7 @@ class RandomWorkload:
 
 FULL_SIZE = RandomWorkload("qwen2.5-1.5b", Batch(64, 16, 2048, 4), range(112, 129), 500)
 """The workload of the speed stages. TRL pads prompts to multiples of 128 tokens, which these lengths nearly fill."""
+LONG = RandomWorkload("qwen3-1.7b", Batch(3, 16, 8000, 1), range(112, 129), None)
 TINY = RandomWorkload("tiny", Batch(8, 4, 32, 4), range(12, 17), 8)
 GSM8K_BATCH = Batch(64, 16, 512, 4)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import types
+from contextlib import contextmanager
 
 import torch
 
@@ -119,3 +120,23 @@ def backward_by_hand(gradient, query, key, value, output, log_total, layout, sca
     key_grad = torch.einsum("hqk,qhd->khd", score_grad, query.float())
     value_grad = torch.einsum("hqk,qhd->khd", weights, gradient)
     return query_grad, *(one.unflatten(1, (key.shape[1], -1)).sum(2) for one in (key_grad, value_grad))
+
+
+@contextmanager
+def flash_operators_on_cpu():
+    """Implement the operators behind torch's variable-length kernel, so that the real function runs and is traced."""
+
+    def forward(query, key, value, *rest, scale, window_size_left, **_):
+        layout, window = rest[:4], (window_size_left, 0)
+        output = variable_lengths_by_hand(query, key, value, *layout, scale=scale, window_size=window, enable_gqa=True)
+        log_totals = _scores_by_hand(query, key, layout, scale, window).logsumexp(-1)
+        return torch.empty_like(query).copy_(output), log_totals, *(torch.zeros(0) for _ in range(3))
+
+    def backward(gradient, query, key, value, output, log_totals, *rest, scale, window_size_left, **_):
+        found = backward_by_hand(gradient, query, key, value, output, log_totals, rest, scale, (window_size_left, 0))
+        return tuple(torch.empty_like(one).copy_(grad) for one, grad in zip((query, key, value), found, strict=True))
+
+    with torch.library._scoped_library("aten", "IMPL") as library:
+        library.impl("_flash_attention_forward", forward, "CPU")
+        library.impl("_flash_attention_backward", backward, "CPU")
+        yield

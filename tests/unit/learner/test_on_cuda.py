@@ -73,12 +73,6 @@ def test_gradients_are_reduced_in_float32_and_timers_are_off():
     assert config["zero_optimization"]["overlap_comm"]
 
 
-def test_a_single_rank_sums_its_gradients_in_float32_without_reducing_them():
-    config = deepspeed_config(LearnerSection(zero_stage=2, num_ranks=1), "cuda")
-    assert (config["communication_data_type"], config["data_types"]["grad_accum_dtype"]) == ("bf16", "fp32")
-    assert not config["zero_optimization"]["reduce_scatter"] and not config["zero_optimization"]["overlap_comm"]
-
-
 @pytest.mark.parametrize(("gpu_share", "num_releases"), [(None, 1), (0.5, 0)])
 def test_a_rank_keeps_its_cached_memory_beside_an_engine_that_stays_awake(monkeypatch, gpu_share, num_releases):
     monkeypatch.setattr("quorum.learner.rank.os.environ", {})

@@ -10,10 +10,12 @@ import pytest
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
+from torch.nn.attention.varlen import varlen_attn  # noqa: E402
+
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.fixed_text import _sent_weights  # noqa: E402
-from quorum.learner.model import compiled, kernels  # noqa: E402
+from quorum.learner.model import attention, compiled, kernels  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
 from tests.support.families import make_family  # noqa: E402
@@ -44,7 +46,9 @@ def graphs(monkeypatch):
     fast_kernels.install(monkeypatch, {})
     monkeypatch.delenv("TORCHDYNAMO_DISABLE", raising=False)
     monkeypatch.setattr(compiled, "compiled", lambda function, **how: torch.compile(function, backend=backend, **how))
-    return found
+    monkeypatch.setattr(attention, "varlen_attn", varlen_attn)
+    with fast_kernels.flash_operators_on_cpu():
+        yield found
 
 
 def prepared(*overrides, model=None):
@@ -78,7 +82,20 @@ def test_training_compiles_nothing_after_the_check_and_gives_the_plain_gradient(
         torch.testing.assert_close(gradient(policy, *row), gradient(plain, *row))
     with torch.no_grad():
         policy(*BATCH)
-    assert is_compiled(policy) and not is_compiled(plain) and 0 < num_checked == len(graphs)
+    assert is_compiled(policy) and not is_compiled(plain) and num_checked == len(graphs)
+    # A layer is one graph with gradients and one without. With LoRA, the first layer's input has no gradient.
+    assert len(graphs) == (3 if lora_rank else 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["gemma2", "cohere2"])
+def test_layers_with_windows_or_soft_caps_give_the_plain_gradient(graphs, family):
+    policy = prepared(model=make_family(family))
+    plain = prepared("learner.gradient_checkpointing=true", model=make_family(family))
+    num_checked = len(graphs)
+    for row in [((25, 3),), ((14, 19, 2), (-1, 0, 0))]:
+        torch.testing.assert_close(gradient(policy, *row), gradient(plain, *row))
+    assert is_compiled(policy) and num_checked == len(graphs)
 
 
 @pytest.mark.slow
