@@ -64,8 +64,10 @@ UNPLANNED_COLOCATED_SHARE = 0.5
 It applies when the fraction cannot be computed, because the size of the GPU or of the model is unknown.
 """
 SCHEDULER = "quorum.rollout.engines.vllm_scheduler.create_scheduler"
-_DECODE_GRAPH_OPTIONS = ("decode_cudagraph_capture", "cudagraph_capture_size")
-"""Parts of the names of all vLLM options that size the CUDA graphs of decode passes."""
+SMALL_DECODE_GRAPHS, DECODE_GRAPH_STEP = (1, 2, 4, 8, 16, 32, 48, 64, 96), 64
+"""The numbers of sequences for which a decode pass has a CUDA graph, and the distance between the larger ones."""
+PREFILL_GRAPHS = (32, 128, 256, 512)
+"""The numbers of tokens for which a pass with prompts has a CUDA graph."""
 RECEIPT_EXTENSION = "quorum.rollout.transfer.receiver.ReceiptExtension"
 
 OWNED = {
@@ -189,14 +191,21 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
 
 
 def _graph_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments that capture a CUDA graph for the largest decode pass. vLLM alone stops at 512 sequences.
+    """Return the sizes of the CUDA graphs, apart from those that `arguments` choose.
 
-    The result is empty if `arguments` choose the graphs' sizes, or if drafts make the passes several times as wide.
+    vLLM alone stops at 512 sequences, and its finer sizes lengthen the start. It keeps its own sizes with drafts, which
+    make the passes several times as wide.
     """
-    has_own_sizes = any(name in str(arguments) for name in _DECODE_GRAPH_OPTIONS)
-    if has_own_sizes or arguments.get("speculative_config"):
+    text, most = str(arguments), arguments["max_num_seqs"]
+    if "cudagraph_capture_size" in text or arguments.get("speculative_config"):
         return {}
-    return {"compilation_config": {"max_decode_cudagraph_capture_requests": arguments["max_num_seqs"]}}
+    decode = [*SMALL_DECODE_GRAPHS, *range(2 * DECODE_GRAPH_STEP, most, DECODE_GRAPH_STEP), most]
+    sizes = {}
+    if "decode_cudagraph_capture" not in text:
+        sizes["decode_cudagraph_capture_request_sizes"] = sorted({min(size, most) for size in decode})
+    if "prefill_cudagraph_capture" not in text:
+        sizes["prefill_cudagraph_capture_token_sizes"] = list(PREFILL_GRAPHS)
+    return {"compilation_config": sizes}
 
 
 def draft_model(options: Mapping[str, Any]) -> tuple[str, str | None] | None:

@@ -44,6 +44,9 @@ USED = {
         "vllm.v1.worker.gpu_worker.Worker": "check_health() init_weight_transfer_engine(init_info)",
     },
     "rollout/engines/vllm_completions.py": {"vllm.sampling_params.RequestOutputKind": "FINAL_ONLY"},
+    "rollout/engines/vllm_logprobs.py": {
+        f"{_RUNNER}.sample.logprob": "compute_token_logprobs(logits, token_ids) _topk_log_softmax_kernel",
+    },
     "rollout/engines/vllm_multi_step.py": {
         "vllm.config.CUDAGraphMode": "FULL",
         "vllm.forward_context": """
@@ -61,7 +64,7 @@ USED = {
             prepare_inputs(scheduler_output, batch_req_state, batch_desc, num_active_loras) prepare_attn(input_batch)
             sample_tokens(grammar_output) sample(hidden_states, input_batch, grammar_output)
             postprocess_sampled(idx_mapping, sampled_tokens, num_sampled, num_rejected, query_start_loc, ...)
-            input_buffers req_states model_state attn_groups cudagraph_manager
+            input_buffers req_states model_state attn_groups cudagraph_manager max_num_reqs vocab_size
         """,
     },
     "rollout/engines/vllm_routes.py": {
@@ -70,7 +73,10 @@ USED = {
         "vllm.outputs.CompletionOutput": "routed_experts",
     },
     "rollout/engines/vllm_scheduler.py": {
-        "vllm.v1.core.sched.async_scheduler.AsyncScheduler": "__init__(...) schedule(...) update_from_output(...)",
+        "vllm.v1.core.sched.async_scheduler.AsyncScheduler": """
+            __init__(...) schedule(...) update_from_output(...)
+            _update_request_with_output(request, new_token_ids, is_stale)
+        """,
         "vllm.v1.core.sched.scheduler.Scheduler": """
             __init__(vllm_config, ...) schedule(...) _free_request(request, ...) make_stats(...) running waiting
             max_num_active_reqs current_step hash_block_size reset_preempted_req_ids kv_cache_config kv_cache_manager

@@ -134,8 +134,7 @@ def plain_arguments(settings: SamplerSettings, num_sequences: int) -> dict[str, 
     arguments = {name: value for name, value in engine_arguments(settings).items() if name not in _ONLY_FOR_TRAINING}
     if settings.device == "cuda":
         arguments.pop("hf_overrides", None)  # The sampler computes its logits in float32.
-        graphs = {"max_decode_cudagraph_capture_requests": num_sequences}
-        arguments["compilation_config"] = arguments.get("compilation_config", {}) | graphs
+        arguments["compilation_config"] = {"max_decode_cudagraph_capture_requests": num_sequences}
         arguments["max_num_seqs"] = num_sequences
     return arguments
 

@@ -11,6 +11,7 @@ pytest.importorskip("transformers")
 
 from quorum.configs.schema import LearnerSection  # noqa: E402
 from quorum.configs.sections import changed  # noqa: E402
+from quorum.errors import NonFiniteLoss  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from quorum.learner.zero import ZeroEngine, local_shard, to_universal  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
@@ -60,6 +61,19 @@ class ExpertsRank(Rank):
             norms.append(engine.step(1e-3))
         return norms
 
+    def norms_around(self, factor):
+        """Return the results of a step whose loss is multiplied by `factor`, and of a normal step after it."""
+        engine, results = make_engine(2), []
+        for scale in (factor, 1.0):
+            with engine.accumulation():
+                engine.backward(engine.forward("a") * scale + engine.forward("b"), is_last=True)
+            is_finite = engine.has_finite_gradient()
+            try:
+                results.append((is_finite, round(engine.step(1e-3), 3)))
+            except NonFiniteLoss:
+                results.append((is_finite, None))
+        return results
+
     def collective_timeout(self):
         group = make_engine(2)._engine.seq_data_parallel_group
         return group._get_backend(torch.device("cpu")).options._timeout.total_seconds()
@@ -94,6 +108,11 @@ def test_parameter_gets_gradients_only_from_the_micro_batches_that_use_it(rank, 
     """With `discards`, a gradient of both experts is discarded before each update."""
     expected = [math.hypot(*("".join(update).count(name) for name in "ab")) for update in UPDATES]
     assert rank.call(0, "gradient_norms", layout, precision, discards) == pytest.approx(expected, rel=1e-6)
+
+
+@pytest.mark.parametrize("factor", [math.nan, math.inf, -math.inf])
+def test_a_single_rank_skips_a_step_with_one_non_finite_gradient(rank, factor):
+    assert rank.call(0, "norms_around", factor) == [(False, None), (True, 1.414)]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)

@@ -98,6 +98,7 @@ def test_samplers_on_gpus_compute_logits_in_float32_as_the_learner_does() -> Non
     [
         ({}, 1024),
         ({"max_sequences": 700}, 700),
+        ({"max_sequences": 20}, 20),
         ({"engine_options": {"max_num_seqs": 2048}}, 2048),
         ({"engine_options": {"compilation_config": {"cudagraph_capture_sizes": [8]}}}, None),
         ({"engine_options": {"compilation_config": {"max_prefill_cudagraph_capture_tokens": 8}}}, 1024),
@@ -106,7 +107,9 @@ def test_samplers_on_gpus_compute_logits_in_float32_as_the_learner_does() -> Non
 )
 def test_cuda_graphs_cover_all_sequences_unless_the_user_sizes_them(changes: dict, expected: int | None) -> None:
     compilation = engine_arguments(settings(device="cuda", **changes)).get("compilation_config", {})
-    assert compilation.get("max_decode_cudagraph_capture_requests") == expected
+    assert max(compilation.get("decode_cudagraph_capture_request_sizes", [None])) == expected
+    sizes_prefills = expected is not None and "max_prefill_cudagraph_capture_tokens" not in compilation
+    assert ("prefill_cudagraph_capture_token_sizes" in compilation) == sizes_prefills
 
 
 def test_uncompiled_allreduce_kernels_are_disabled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
