@@ -20,7 +20,7 @@ def accumulate_directly(optimizer: Any) -> None:
         return optimizer._get_compact_grad_partition_buffer(0).flat_partition
 
     def process_gradients(parameter: nn.Parameter, _group: int) -> None:
-        optimizer.setup_buckets()  # The end of the backward pass reduces the empty bucket.
+        optimizer.setup_buckets()  # DeepSpeed reads the bucket after each backward pass, even if it is empty.
         if parameter.grad is not None:
             start = int(starts[optimizer.get_param_id(parameter)])
             sums().narrow(0, start, parameter.numel()).add_(parameter.grad.flatten())
@@ -30,5 +30,6 @@ def accumulate_directly(optimizer: Any) -> None:
         extremes = torch.stack(sums().aminmax())
         return ~extremes.isfinite().all().reshape(1)
 
+    optimizer.reduce_bucket_size = 1
     optimizer.process_gradients = process_gradients
     optimizer.has_overflow_partitioned_grads_serial = has_overflow

@@ -240,7 +240,7 @@ class ZeroEngine:
         is_float32 = weights_dtype(section) == torch.float32
         if is_float32 and section.stage in (1, 2) and section.offload == "none":
             self._drop_masters()
-        if section.skips_reduction and not is_float32:
+        if section.skips_reduction:
             accumulate_directly(self._engine.optimizer)
         # With one rank and ZeRO off, DeepSpeed's gradient reduction would only copy every gradient needlessly.
         self._skips_reduction = section.stage == 0 and self.world_size == 1

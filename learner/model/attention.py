@@ -119,7 +119,7 @@ class Packing:
         self.keys = self.make_keys() if any(self.pasts) else None
         """The indices for copying a shared prefix's keys and values to every sequence that continues the prefix.
 
-        They may be None if no prefix is shared.
+        None if no prefix is shared, unless a compiled layer has set them.
         """
         self.max_queries = max(lengths)
         self.max_keys = max(map(sum, zip(self.pasts, lengths, strict=True)))

@@ -23,6 +23,8 @@ OPTIONS = {
     "deterministic": True,  # Otherwise torch would choose a kernel by timing, and rounding could differ between runs.
     "triton.mix_order_reduction": False,  # It would need another compilation for small micro-batches.
 }
+MAX_VARIANTS = 32
+"""The most compilations of a layer. They differ in the window, in the need for gradients and in the model's role."""
 
 
 def compiled(function: Callable[..., Any], *, dynamic: bool | None = None) -> Callable[..., Any]:
@@ -47,6 +49,7 @@ def can_compile_layers(model: Any) -> bool:
 def compile_layers(model: nn.Module) -> None:
     """Compile each decoder layer for any number of tokens. Layers of one class share their compiled code."""
     torch._dynamo.config.specialize_float = True
+    torch._dynamo.config.recompile_limit = MAX_VARIANTS
     torch.fx.experimental._config.use_duck_shape = False  # Sizes that happen to be equal must not stay tied.
     untraced = torch.compiler.disable(packed_attention)
 

@@ -67,29 +67,30 @@ def select_kernels(policy: Policy, config: RunConfig, device: str, on_check: Cal
     if is_safe or not _passes(_ALL_KERNELS, device, lambda: checks.append(ModelCheck(policy, device))):
         devices.disabled_kernels.update(devices.ON_BY_DEFAULT)
         return
+
+    def passes(name: str) -> bool:
+        on_check()
+        return _passes(name, device, functools.partial(checks[0], name))
+
+    section = config.learner
     wanted = {
         VARLEN_ATTENTION: attention_shapes(policy) != [],
         FLOAT32_LOGITS: policy.compute_dtype == torch.bfloat16,
         DELTA_RULE: policy.compute_dtype == torch.bfloat16 and has_delta_rule(policy.model),
-        COMPILED_LAYERS: compiles_layers(config.learner) and can_compile_layers(policy.model),
-        LIGER: config.learner.fused_kernels,
     }
-    used = []
-    for name in filter(wanted.get, wanted):
-        on_check()
-        is_replaced = name == LIGER and COMPILED_LAYERS in used
-        if not is_replaced and _passes(name, device, functools.partial(checks[0], name)):
-            used.append(name)
-    if COMPILED_LAYERS in used:
-        compile_layers(policy.model)
-    if LIGER in used and not devices.apply_liger(policy.model):
-        used.remove(LIGER)
+    used = [name for name, is_wanted in wanted.items() if is_wanted and passes(name)]
     on_check()
-    if config.learner.fused_kernels and enable_fused_head(policy, device, keeps_logit_gradient(config.learner)):
-        used.append(COMPILED_HEAD)
-    on_check()
-    if config.learner.fused_kernels and config.learner.flash_attention_4 and enable_flash_attention(policy, device):
+    # The layers are compiled for their attention kernel, so that is chosen first.
+    if section.fused_kernels and section.flash_attention_4 and enable_flash_attention(policy, device):
         used.append(FLASH_ATTENTION)
+    if compiles_layers(section) and can_compile_layers(policy.model) and passes(COMPILED_LAYERS):
+        compile_layers(policy.model)
+        used.append(COMPILED_LAYERS)
+    elif section.fused_kernels and passes(LIGER) and devices.apply_liger(policy.model):
+        used.append(LIGER)
+    on_check()
+    if section.fused_kernels and enable_fused_head(policy, device, keeps_logit_gradient(section)):
+        used.append(COMPILED_HEAD)
     if used:
         logger.info("These kernels passed their checks and are in use: %s.", ", ".join(used))
 

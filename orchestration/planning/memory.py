@@ -375,9 +375,9 @@ def _buckets(policy: Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]
     reduced. These stages free the buffers after each update, and ZeRO-3 keeps its buffer.
     """
     section = policy.section
-    if section.stage == 0:
+    if section.stage == 0 or section.skips_reduction:
         return
-    count = 2 if on_gpu and section.stage < 3 and not section.skips_reduction else 1
+    count = 2 if on_gpu and section.stage < 3 else 1
     largest = (
         0 if section.stage == 3 or policy.frozen else max(shape.largest_in_layers, shape.vocabulary * shape.hidden)
     )
@@ -389,7 +389,7 @@ def _buckets(policy: Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]
         yield Part("offload buffer", largest * width)
         yield Part("offload buffers", (largest + policy.trained / section.num_ranks) * width, "host")
     # DeepSpeed reduces float32 copies of a full bucket. A bucket that holds the whole model fills after the passes.
-    num_copies = 2 if section.stage == 3 else int(policy.weight < FLOAT and not section.skips_reduction)
+    num_copies = 2 if section.stage == 3 else int(policy.weight < FLOAT)
     copies = num_copies * FLOAT * min(elements, policy.trained)
     yield Part("copies for gradient reduction", copies, phase="backward" if elements < policy.trained else "step")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor
+from vllm import envs
 from vllm.v1.worker.gpu.sample import logprob
 
 BLOCK_SIZE, NUM_WARPS = 16384, 16
@@ -18,7 +19,7 @@ def use_large_blocks() -> None:
     usual = logprob.compute_token_logprobs
 
     def compute_token_logprobs(logits: Tensor, token_ids: Tensor) -> Tensor:
-        if token_ids.shape[1] != 1:
+        if token_ids.shape[1] != 1 or envs.VLLM_BATCH_INVARIANT:
             return usual(logits, token_ids)
         token_ids = token_ids.long()
         logprobs = logits.new_empty(token_ids.shape, dtype=torch.float32)

@@ -85,7 +85,7 @@ class MultiStepRunner:
         return self._recorder is not None and has_graph and is_worthwhile
 
     def _replay_passes(self, count: int) -> Iterator[list[Tensor]]:
-        """Do the same as `_run_passes`, with three CUDA graphs for each pass."""
+        """Yield the results of `_run_passes` from three CUDA graphs: for the inputs, the model and the sampler."""
         assert self._recorder is not None
         self._advance_host(count)  # FlashAttention needs only an upper bound on the lengths from the host.
         prepare = self._recorder.record(self._prepare_pass)

@@ -25,7 +25,10 @@ class Recorder:
         self._owner = self.record(lambda: torch.zeros(num_bytes, dtype=torch.uint8, device="cuda").numel())
 
     def record(self, function: Callable[[], T]) -> Callable[[], T]:
-        """Return a function that runs the kernels of `function`. Each call overwrites the tensors that it returns."""
+        """Run the Python code of `function` once, and return a function that runs its kernels.
+
+        Each call of the result overwrites the tensors that it returns.
+        """
         graph = torch.cuda.CUDAGraph()
         with torch.cuda.stream(self._stream):  # `torch.cuda.graph` would wait for the GPU and empty the allocator.
             graph.capture_begin(pool=self._pool, capture_error_mode="thread_local")

@@ -45,6 +45,7 @@ USED = {
     },
     "rollout/engines/vllm_completions.py": {"vllm.sampling_params.RequestOutputKind": "FINAL_ONLY"},
     "rollout/engines/vllm_logprobs.py": {
+        "vllm.envs": "VLLM_BATCH_INVARIANT",
         f"{_RUNNER}.sample.logprob": "compute_token_logprobs(logits, token_ids) _topk_log_softmax_kernel",
     },
     "rollout/engines/vllm_multi_step.py": {

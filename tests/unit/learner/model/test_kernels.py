@@ -104,7 +104,7 @@ def test_a_faulty_kernel_is_replaced_with_one_warning(monkeypatch, caplog, kerne
 
 def test_a_kernel_that_fails_on_another_rank_is_replaced_without_a_second_warning(monkeypatch, caplog):
     fast_kernels.install(monkeypatch, {})
-    calls = iter([False, False, False, True, False, False, False])  # Rank 1 fails the fourth check, which is Liger's.
+    calls = iter([False, False, False, False, False, True, False])  # Rank 1 fails the sixth check, which is Liger's.
     monkeypatch.setattr(kernels.memory, "min_over_ranks", lambda value, device: 1 if next(calls) else value)
     assert in_use(select(tiny_model().bfloat16())) == set(KERNELS) - {LIGER}
     assert "cannot use" not in caplog.text
