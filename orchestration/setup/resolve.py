@@ -35,6 +35,7 @@ from .choosers.memory import (
     choose_for_unknown_gpus,
     choose_for_untraced_model,
     choose_larger_cpu_cache,
+    choose_larger_micro_batch,
     choose_memory_settings,
 )
 from .choosers.selection import choose_selection
@@ -85,6 +86,7 @@ CHOOSERS: tuple[Chooser, ...] = (
     choose_thinking_limit,
     choose_fastest_layout,
     choose_upper_limit,
+    choose_larger_micro_batch,
     choose_voting_workers,
     choose_sync_buckets,
     choose_kl_sample_limit,

@@ -139,8 +139,7 @@ _REPLY_SECONDS = 15.0
 _SETTLE_SECONDS = 0.2
 # Timeout for aborted completions to end.
 _END_SECONDS = 15.0
-_WARM_UP_PROMPT, _WARM_UP_TOKENS = 4, 8
-"""The lengths of the first request. It is long enough for multi-step decoding to record its graphs."""
+_WARM_UP_TOKENS = 4
 # Timeout for the request that warms up a new engine. The driver separately limits the sampler's total startup time.
 _WARM_UP_SECONDS = 300.0
 _SLEEP_SECONDS = 120.0
@@ -268,7 +267,7 @@ class VllmEngine:
                 params = SamplingParams(
                     max_tokens=_WARM_UP_TOKENS, temperature=1.0, seed=0, logprobs=0, ignore_eos=True
                 )
-                await self._answer(self._run([0] * _WARM_UP_PROMPT, params, "warm-up"), _WARM_UP_SECONDS)
+                await self._answer(self._run([0] * _WARM_UP_TOKENS, params, "warm-up"), _WARM_UP_SECONDS)
             except Exception as exc:
                 await asyncio.sleep(_SETTLE_SECONDS)
                 cause, kind = cause_of_failure(list(self._lines), f"{type(exc).__name__}: {first_line(exc)}")

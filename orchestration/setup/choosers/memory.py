@@ -31,6 +31,8 @@ CACHED_SHARE = 0.75
 MAX_CPU_CACHE_GIB = 4
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
+SMALL_MODEL_PARAMETERS = 750e6
+"""For a smaller model, a GPU runs a default micro-batch faster than the host launches its kernels."""
 
 
 def choose_for_unknown_gpus(draft: Draft) -> None:
@@ -171,6 +173,19 @@ def pass_choices(config: RunConfig) -> Iterator[list[Choice]]:
             tokens = max(least, tokens // 2)
             reason = "larger micro-batches do not fit in memory"
             yield [*recompute, Choice("learner.max_tokens_per_micro_batch", tokens, reason)]
+
+
+def choose_larger_micro_batch(draft: Draft) -> None:
+    """Double a small model's micro-batches on a GPU, if that leaves room for an engine that stays awake."""
+    config, limit = draft.config, draft.limit
+    if limit is None or limit.hardware is None or not draft.with_learner:
+        return
+    if limit.shape.num_parameters > SMALL_MODEL_PARAMETERS or num_gpus(config) > 1:
+        return
+    values = {"learner.max_tokens_per_micro_batch": 2 * config.learner.max_tokens_per_micro_batch}
+    larger = changed(config, values)
+    if limit.fits(larger) and not sampler_memory(larger, limit.shape, device_bytes=limit.num_bytes).sleeps:
+        draft.propose(values, "smaller micro-batches would leave the GPU waiting for the host")
 
 
 def choose_cpu_cache(draft: Draft) -> None:
