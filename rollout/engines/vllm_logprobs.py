@@ -1,7 +1,7 @@
 """Computes the log-probabilities of sampled tokens with larger blocks than vLLM chooses.
 
 vLLM's kernel reads each row of logits twice, 1,024 at a time. With few sequences, the GPU then waits for 300 loads in
-turn, which takes a tenth of a small model's decode pass.
+turn.
 """
 
 from __future__ import annotations

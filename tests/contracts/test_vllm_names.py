@@ -65,7 +65,7 @@ USED = {
             prepare_inputs(scheduler_output, batch_req_state, batch_desc, num_active_loras) prepare_attn(input_batch)
             sample_tokens(grammar_output) sample(hidden_states, input_batch, grammar_output)
             postprocess_sampled(idx_mapping, sampled_tokens, num_sampled, num_rejected, query_start_loc, ...)
-            input_buffers req_states model_state attn_groups cudagraph_manager max_num_reqs vocab_size
+            input_buffers req_states model_state attn_groups cudagraph_manager
         """,
     },
     "rollout/engines/vllm_routes.py": {
@@ -74,10 +74,7 @@ USED = {
         "vllm.outputs.CompletionOutput": "routed_experts",
     },
     "rollout/engines/vllm_scheduler.py": {
-        "vllm.v1.core.sched.async_scheduler.AsyncScheduler": """
-            __init__(...) schedule(...) update_from_output(...)
-            _update_request_with_output(request, new_token_ids, is_stale)
-        """,
+        "vllm.v1.core.sched.async_scheduler.AsyncScheduler": "__init__(...) schedule(...) update_from_output(...)",
         "vllm.v1.core.sched.scheduler.Scheduler": """
             __init__(vllm_config, ...) schedule(...) _free_request(request, ...) make_stats(...) running waiting
             max_num_active_reqs current_step hash_block_size reset_preempted_req_ids kv_cache_config kv_cache_manager

@@ -11,7 +11,8 @@ from ...planning.layout import MAX_AUTO_GPUS, num_gpus
 from .draft import Draft
 
 VOTING_WORKERS = "voting.service.num_replicas"
-PROMPTS_PER_VOTING_WORKER, MAX_VOTING_WORKERS = 256, 16
+COMPLETIONS_PER_VOTING_WORKER, MAX_VOTING_WORKERS = 256, 16
+"""With fewer workers, a GPU waits for the vote, because extracting an answer takes milliseconds."""
 CORES_PER_VOTING_WORKER = 2
 """A voting worker needs one core for itself, and one for the process that compares answers."""
 MAX_KL_SAMPLE_TOKENS = 262_144
@@ -24,15 +25,15 @@ MIN_BUCKET_GAIN = 0.01
 def choose_voting_workers(draft: Draft) -> None:
     """Start more voting workers for a large batch, as far as the run leaves CPUs free."""
     config = draft.config
-    num_prompts = config.rollout.prompts_per_step
-    wanted = min(num_prompts // PROMPTS_PER_VOTING_WORKER, MAX_VOTING_WORKERS)
+    num_completions = config.rollout.prompts_per_step * config.rollout.completions_per_prompt
+    wanted = min(num_completions // COMPLETIONS_PER_VOTING_WORKER, MAX_VOTING_WORKERS)
     if draft.machine.device != "cuda" or not draft.are_unset(VOTING_WORKERS, "voting.service.max_replicas"):
         return
     has_own_code = config.voting.rewards or config.voting.verifier  # Each worker would load it, perhaps with a model.
     if has_own_code:
         return
     count = next((count for count in range(wanted, 1, -1) if _has_room(draft, count)), 1)
-    draft.propose({VOTING_WORKERS: count}, f"one worker cannot vote on {num_prompts:,} prompts in time")
+    draft.propose({VOTING_WORKERS: count}, f"one worker cannot vote on {num_completions:,} completions in time")
 
 
 def choose_sync_buckets(draft: Draft) -> None:
