@@ -493,8 +493,8 @@ MAX_COALESCED_BYTES = 1 << 28
 """Up to this total size of float32 gradients, ZeRO-2 reduces gradients across ranks only once per optimizer update.
 
 Until that reduction, every rank holds the full gradient. Above this size, gradients are reduced and sharded after every
-micro-batch to save memory. The gradients of bfloat16 weights are always reduced after every micro-batch, because
-summing them in bfloat16 would round away small contributions.
+micro-batch to save memory. The gradients of bfloat16 weights are always added to float32 sums after every micro-batch,
+because summing them in bfloat16 would round away small contributions.
 """
 MAX_BUCKET_ELEMENTS, MIN_BUCKET_ELEMENTS = 500_000_000, 1 << 24
 """Bounds on the number of elements in the bucket (buffer) through which ZeRO reduces gradients across ranks.

@@ -1,7 +1,7 @@
 """Compiles the learner's functions and decoder layers for a GPU.
 
 A compiled layer fuses its norms, rotary embeddings, activations and residual sums. With torch's attention kernel, a
-layer is one graph. Other kinds of attention split it into four, each of which costs time on the host.
+layer is one graph. Other kinds of attention split it into four graphs, each of which costs time on the host.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ OPTIONS = {
     "triton.mix_order_reduction": False,  # It would need another compilation for small micro-batches.
 }
 MAX_VARIANTS = 32
-"""The most compilations of a layer. They differ in the window, in the need for gradients and in the model's role."""
+"""The most compilations of a layer. Each attention window needs its own, with and without gradients."""
 
 
 def compiled(function: Callable[..., Any], *, dynamic: bool | None = None) -> Callable[..., Any]:

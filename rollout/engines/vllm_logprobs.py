@@ -1,7 +1,7 @@
 """Computes the log-probabilities of sampled tokens with larger blocks than vLLM chooses.
 
-vLLM's kernel reads each row of logits twice, 1,024 at a time. With few sequences, the GPU then waits for 300 loads in
-turn.
+vLLM's kernel reads each row of logits twice, with 1,024 logits per load. With few sequences and a vocabulary of 150,000
+tokens, the GPU then waits for 300 loads in turn.
 """
 
 from __future__ import annotations

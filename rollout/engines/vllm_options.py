@@ -191,7 +191,7 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
 
 
 def _graph_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the sizes of the CUDA graphs, apart from those that `arguments` choose.
+    """Return the engine arguments that size the CUDA graphs, apart from the sizes that `arguments` choose.
 
     vLLM alone stops at 512 sequences, and its finer sizes lengthen the start. It keeps its own sizes with drafts, which
     make the passes several times as wide.

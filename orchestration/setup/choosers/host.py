@@ -12,7 +12,7 @@ from .draft import Draft
 
 VOTING_WORKERS = "voting.service.num_replicas"
 COMPLETIONS_PER_VOTING_WORKER, MAX_VOTING_WORKERS = 256, 16
-"""With fewer workers, a GPU waits for the vote, because extracting an answer takes milliseconds."""
+"""The completions of a step that one voting worker reads without delaying a GPU much, and the most workers."""
 CORES_PER_VOTING_WORKER = 2
 """A voting worker needs one core for itself, and one for the process that compares answers."""
 MAX_KL_SAMPLE_TOKENS = 262_144
@@ -29,8 +29,11 @@ def choose_voting_workers(draft: Draft) -> None:
     wanted = min(num_completions // COMPLETIONS_PER_VOTING_WORKER, MAX_VOTING_WORKERS)
     if draft.machine.device != "cuda" or not draft.are_unset(VOTING_WORKERS, "voting.service.max_replicas"):
         return
-    has_own_code = config.voting.rewards or config.voting.verifier  # Each worker would load it, perhaps with a model.
-    if has_own_code:
+    voting = config.voting
+    has_own_code = voting.rewards or voting.verifier or voting.similarity_function
+    if has_own_code or voting.rule.options.get("similarity") == "embedding":  # Each worker might load a model.
+        return
+    if config.rollout.autoscale is not None:  # Later samplers may need the free CPUs.
         return
     count = next((count for count in range(wanted, 1, -1) if _has_room(draft, count)), 1)
     draft.propose({VOTING_WORKERS: count}, f"one worker cannot vote on {num_completions:,} completions in time")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import product
 
 from quorum.configs.choices import Choice, choices_of, with_choices
-from quorum.configs.schema import RunConfig
+from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.configs.sections import changed
 
 from ...planning.capacity import MemoryLimit, gpu_limit
@@ -32,7 +32,7 @@ MAX_CPU_CACHE_GIB = 4
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
 SMALL_MODEL_PARAMETERS = 750e6
-"""For a smaller model, a GPU runs a default micro-batch faster than the host launches its kernels."""
+"""The largest model whose micro-batches are doubled. A GPU runs its usual ones faster than the host launches them."""
 
 
 def choose_for_unknown_gpus(draft: Draft) -> None:
@@ -182,7 +182,11 @@ def choose_larger_micro_batch(draft: Draft) -> None:
         return
     if limit.shape.num_parameters > SMALL_MODEL_PARAMETERS or num_gpus(config) > 1:
         return
-    values = {"learner.max_tokens_per_micro_batch": 2 * config.learner.max_tokens_per_micro_batch}
+    tokens = config.learner.max_tokens_per_micro_batch
+    is_lowered = tokens < LearnerSection.model_fields["max_tokens_per_micro_batch"].default
+    if is_lowered or config.learner.gradient_checkpointing or config.safe_parts:  # The run is short of memory.
+        return
+    values = {"learner.max_tokens_per_micro_batch": 2 * tokens}
     larger = changed(config, values)
     if limit.fits(larger) and not sampler_memory(larger, limit.shape, device_bytes=limit.num_bytes).sleeps:
         draft.propose(values, "smaller micro-batches would leave the GPU waiting for the host")

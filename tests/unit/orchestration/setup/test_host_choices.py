@@ -28,7 +28,12 @@ def test_a_large_job_gets_voting_workers_and_a_limited_kl_sample(tmp_path, monke
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("cores", "override", "expected"),
-    [(96, "run.seed=0", 4), (2, "run.seed=0", 1), (96, "voting.service.max_replicas=2", 1)],
+    [
+        (96, "run.seed=0", 4),
+        (2, "run.seed=0", 1),
+        (96, "voting.service.max_replicas=2", 1),
+        (96, "voting.rule={name: consensus, options: {similarity: 'operator:eq'}}", 1),
+    ],
 )
 def test_voting_workers_need_free_cores_and_respect_the_user(tmp_path, monkeypatch, cores, override, expected):
     use_machine(monkeypatch, gpus_of(*H100, 2), cores=cores, host_bytes=2e12)
@@ -43,11 +48,13 @@ def test_voting_workers_need_free_cores_and_respect_the_user(tmp_path, monkeypat
         ("Qwen/Qwen3-0.6B", ("NVIDIA H200", 143771), "run.seed=0", 32768),
         ("Qwen/Qwen3-0.6B", ("NVIDIA H200", 143771), "learner.max_tokens_per_micro_batch=4096", 4096),
         ("Qwen/Qwen3-0.6B", H100, "run.seed=0", 16384),  # The engine would have to sleep.
+        ("Qwen/Qwen3-0.6B", ("NVIDIA H200", 143771), "learner.gradient_checkpointing=true", 16384),
+        ("Qwen/Qwen3-0.6B", ("NVIDIA H200", 143771), "run.safe_mode=always", 16384),
         (MODEL, ("NVIDIA H200", 143771), "run.seed=0", 16384),
     ],
 )
 def test_a_small_model_gets_larger_micro_batches_if_they_fit(tmp_path, monkeypatch, model, gpu, override, expected):
     use_machine(monkeypatch, gpus_of(*gpu, 1), host_bytes=2e12)
-    short = ["rollout.max_completion_tokens=256", "data.max_prompt_tokens=128"]
+    short = ["rollout.max_completion_tokens=256", "data.max_prompt_tokens=128", "rollout.prompts_per_step=16"]
     run = resolve(DEFAULTS, [*inputs_for(tmp_path, model), *short, override])
     assert run.config.learner.max_tokens_per_micro_batch == expected
