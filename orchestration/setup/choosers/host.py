@@ -33,8 +33,6 @@ def choose_voting_workers(draft: Draft) -> None:
     has_own_code = voting.rewards or voting.verifier or voting.similarity_function
     if has_own_code or voting.rule.options.get("similarity") == "embedding":  # Each worker might load a model.
         return
-    if config.rollout.autoscale is not None:  # Later samplers may need the free CPUs.
-        return
     count = next((count for count in range(wanted, 1, -1) if _has_room(draft, count)), 1)
     draft.propose({VOTING_WORKERS: count}, f"one worker cannot vote on {num_completions:,} completions in time")
 
