@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 
 def accumulate_directly(optimizer: Any) -> None:
-    """Make a ZeRO-2 optimizer add each bfloat16 gradient straight to its float32 sum, and test all sums at once."""
+    """Make a ZeRO-2 optimizer add each bfloat16 gradient straight to its float32 sum, and test all sums together."""
     starts = optimizer.grad_partition_insertion_offset[0][0]
 
     def sums() -> Tensor:

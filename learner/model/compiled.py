@@ -50,7 +50,7 @@ def compile_layers(model: nn.Module) -> None:
     """Compile each decoder layer for any number of tokens. Layers of one class share their compiled code."""
     torch._dynamo.config.specialize_float = True
     torch._dynamo.config.recompile_limit = MAX_VARIANTS
-    torch.fx.experimental._config.use_duck_shape = False  # Sizes that happen to be equal must not stay tied.
+    torch.fx.experimental._config.use_duck_shape = False  # torch would assume that equal sizes stay equal.
     untraced = torch.compiler.disable(packed_attention)
 
     def attention(module: nn.Module, query: Tensor, *rest: Any, **options: Any) -> Any:

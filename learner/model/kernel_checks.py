@@ -93,7 +93,7 @@ class ModelCheck:
         if kernel == devices.COMPILED_LAYERS:
             compile_layers(sample.model)
             self._warm_up(sample)
-            kernels += devices.ON_BY_DEFAULT  # Other kernels than in training would need another compilation.
+            kernels += devices.ON_BY_DEFAULT  # With fewer kernels than in training, the layers would compile twice.
         found = self._results(sample, kernels)
         return {name: _relative_error(found[name], expected) for name, expected in self._expected.items()}
 

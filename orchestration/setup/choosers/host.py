@@ -12,7 +12,7 @@ from .draft import Draft
 
 VOTING_WORKERS = "voting.service.num_replicas"
 COMPLETIONS_PER_VOTING_WORKER, MAX_VOTING_WORKERS = 256, 16
-"""The completions of a step that one voting worker reads without delaying a GPU much, and the most workers."""
+"""A run gets one voting worker for this many completions of a step, up to the maximum."""
 CORES_PER_VOTING_WORKER = 2
 """A voting worker needs one core for itself, and one for the process that compares answers."""
 MAX_KL_SAMPLE_TOKENS = 262_144

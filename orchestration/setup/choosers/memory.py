@@ -32,7 +32,7 @@ MAX_CPU_CACHE_GIB = 4
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
 SMALL_MODEL_PARAMETERS = 750e6
-"""The largest model whose micro-batches are doubled. A GPU runs its usual ones faster than the host launches them."""
+"""The largest model whose micro-batches are doubled. Its kernels would otherwise wait for the host."""
 
 
 def choose_for_unknown_gpus(draft: Draft) -> None:
