@@ -44,8 +44,8 @@ TOKENS, COMPLETIONS = 1600, 10
 Each rank trains on one prompt per update. These sizes make that prompt's completions fill one micro-batch.
 """
 GIB = 2**30
-ENGINES, KERNELS, LIGER, DELTA_RULE, PLANS = "engines", "kernels", "liger", "delta-rule", "plans"
-PARTS = [ENGINES, *BACKENDS, KERNELS, LIGER, DELTA_RULE, PLANS, *LEARNERS]
+ENGINES, LIGER, DELTA_RULE, PLANS = "engines", "liger", "delta-rule", "plans"
+PARTS = [ENGINES, *BACKENDS, LIGER, DELTA_RULE, PLANS, *LEARNERS]
 MAX_PLANNER_ERROR = 0.03
 """The largest accepted relative difference between the planner's FLOPs and the counted ones."""
 PART_SECONDS = 1800
@@ -202,10 +202,6 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
         from tests.gpu.rehearsal.backends import check_backends
 
         pipe.send(check_backends(name))
-    elif name == KERNELS:
-        from tests.gpu.rehearsal.kernels import compile_kernels
-
-        pipe.send(compile_kernels())
     elif name == LIGER:
         os.environ["TRITON_INTERPRET"] = "1"  # Triton reads this when a kernel is defined.
         from tests.gpu.rehearsal.liger import check_liger

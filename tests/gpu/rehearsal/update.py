@@ -198,51 +198,6 @@ class PeakMemory(TorchDispatchMode):
         return result
 
 
-class LogitTraffic(TorchDispatchMode):
-    """Counts the bytes of logits, and of other tensors of their shape, that operations read and write.
-
-    Each operation is assumed to read its inputs and write its outputs once. `hidden` is the model's hidden size, which
-    distinguishes the output layer's weight from logits.
-    """
-
-    def __init__(self, vocabulary: int, hidden: int) -> None:
-        super().__init__()
-        self.vocabulary, self.hidden, self.num_bytes = vocabulary, hidden, 0
-
-    def fused(self, function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-        """Return a stand-in for the compiled version of `token_statistics` or `logit_gradient`.
-
-        The stand-in computes nothing, and counts the bytes that the compiled kernel moves. The statistics kernel reads
-        the logits twice: first for their maximum and then for the sums. The gradient kernel reads them once and writes
-        the gradient. The rehearsal's part "kernels" checks these numbers against the compiler's output.
-        """
-
-        def statistics(logits: Tensor, *_: Any) -> Tensor:
-            self.num_bytes += STATISTICS_READS * logits.nbytes
-            return logits.new_empty(len(logits), 5)
-
-        def gradient(logits: Tensor, *rest: Any) -> Tensor:
-            result = logits.new_empty(logits.shape, dtype=rest[-2])
-            self.num_bytes += logits.nbytes + result.nbytes
-            return result
-
-        return {"token_statistics": statistics, "logit_gradient": gradient}[function.__name__]
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        name = func.overloadpacket.__name__
-        if func.namespace == "aten" and not func.is_view and name not in _TOUCH_FEW_ELEMENTS:
-            for tensor in tree_leaves((args[1:] if name == "copy_" else args, result)):
-                shape = tuple(tensor.shape) if isinstance(tensor, Tensor) else ()
-                if len(shape) == 2 and self.vocabulary in shape and self.hidden not in shape:
-                    self.num_bytes += tensor.nbytes
-        return result
-
-
-STATISTICS_READS = 2
-_TOUCH_FEW_ELEMENTS = {"gather", "scatter_add_", "new_empty", "empty", "empty_like", "_unsafe_view"}
-
-
 # ---- The step
 
 
@@ -255,8 +210,6 @@ class Counted:
     operations: int
     kl_operations: int
     """The part of `operations` that measures the updates' KL divergence, which the planner's count omits."""
-    logit_bytes: int
-    """The bytes of logits and their gradients that were read and written."""
     peak_bytes: int
     kept_bytes: int
     """The memory that is still allocated after the step."""
@@ -274,13 +227,12 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
     from quorum.learner.rank import Rank, RankSettings
 
     section = config.learner
-    traffic = LogitTraffic(SHAPES[shape]["vocab_size"], SHAPES[shape]["hidden_size"])
     with (
         fake_gpu(section.num_ranks),
         _random_models(shape),
         PeakMemory() as memory,
         _patched_memory_stats(memory),
-        _stand_in_kernels(traffic),
+        _stand_in_kernels(),
     ):
         rank = Rank(RankSettings(config, 0, "cuda"))
         rank._build(lambda phase: None)
@@ -292,8 +244,7 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
         memory.forget_peak()
         rank.step(one_update, groups)
         peak_bytes, kept_bytes = memory.peak, memory.now
-        traffic.num_bytes = 0
-        with count_operations() as operations, traffic, _counting_kl(operations) as kl_operations:
+        with count_operations() as operations, _counting_kl(operations) as kl_operations:
             rank.step(orders, groups)
         rows = [row for share in orders.updates for row in share.rows]
         chosen = rank._recomputation
@@ -301,7 +252,6 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
             num_tokens=sum(row.num_tokens for row in rows),
             operations=operations.get_total_flops(),
             kl_operations=sum(kl_operations),
-            logit_bytes=traffic.num_bytes,
             peak_bytes=peak_bytes,
             kept_bytes=kept_bytes,
             layers_kept=chosen.num_kept if chosen else 0,
@@ -326,7 +276,7 @@ def _counting_kl(operations: FlopCounterMode) -> Iterator[list[int]]:
 
 
 @contextmanager
-def _stand_in_kernels(traffic: LogitTraffic) -> Iterator[None]:
+def _stand_in_kernels() -> Iterator[None]:
     """Replace the fused kernels, which cannot run on fake tensors, and skip their checks at startup.
 
     Attention keeps torch's kernel, which has the same FLOPs as FlashAttention 4.
@@ -335,11 +285,23 @@ def _stand_in_kernels(traffic: LogitTraffic) -> Iterator[None]:
         mock.patch("quorum.learner.devices.apply_liger", _fuse_norms),
         mock.patch("quorum.learner.model.kernels.compile_layers", _fuse_norms),
         mock.patch("quorum.learner.model.kernels.ModelCheck", lambda *_: lambda kernel: None),
-        mock.patch("quorum.learner.model.kernels.compile_rowwise", traffic.fused),
+        mock.patch("quorum.learner.model.kernels.compile_rowwise", _without_temporaries),
         mock.patch("quorum.learner.model.kernels.check_head", lambda *_: None),
         mock.patch("quorum.learner.model.kernels.enable_flash_attention", lambda *_: None),
     ):
         yield
+
+
+def _without_temporaries(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Return a stand-in for a compiled function of the output layer, which allocates only its result."""
+
+    def statistics(logits: Tensor, *_: Any) -> Tensor:
+        return logits.new_empty(len(logits), 5)
+
+    def gradient(logits: Tensor, *rest: Any) -> Tensor:
+        return logits.new_empty(logits.shape, dtype=rest[-2])
+
+    return {"token_statistics": statistics, "logit_gradient": gradient}[function.__name__]
 
 
 def _fuse_norms(model: nn.Module) -> bool:

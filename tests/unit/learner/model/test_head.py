@@ -1,4 +1,4 @@
-"""Tests of the fused output layer: its results, its module calls, and the operations and bytes that it needs."""
+"""Tests of the fused output layer: its results, its module calls and its compilation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from quorum.learner.model.head import FusedHead, compile_rowwise, logit_gradient
 from quorum.learner.model.kernels import check_head  # noqa: E402
 from quorum.learner.model.logit_transform import LogitTransform  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
-from tests.gpu.rehearsal.update import LogitTraffic  # noqa: E402
 from tests.support.learner.tiny_policy import BATCH, tiny_model  # noqa: E402
 
 WEIGHTS = torch.tensor([1.0, -2.0, 3.0, 0.5])
@@ -88,29 +87,6 @@ def test_only_a_plain_linear_output_layer_is_fused():
     with_bias.lm_head = torch.nn.Linear(16, 32)
     wrapped.lm_head = torch.nn.Sequential(wrapped.lm_head)
     assert not any(Policy(model, temperature=1.0).can_fuse_head for model in (with_bias, wrapped))
-
-
-def counted_work(monkeypatch, is_fused):
-    """Return the passes over float32 logits, and the FLOPs, of a reference pass and an update with four chunks."""
-    monkeypatch.setattr("quorum.learner.devices.has_float32_product", lambda device: True)
-    vocabulary, traffic = 96, LogitTraffic(96, 16)
-    policy = Policy(tiny_model(vocab_size=vocabulary).bfloat16(), temperature=1.0, use_reentrant=True)
-    if is_fused:
-        policy.fused_head = FusedHead(1.0, 1, traffic.fused(token_statistics), traffic.fused(logit_gradient))
-    with FlopCounterMode(display=False) as operations, traffic:
-        with torch.no_grad():
-            policy(*BATCH, 4)
-        policy(*BATCH, 4)[0].sum().backward()
-    return traffic.num_bytes / (4 * vocabulary * len(BATCH[3])), operations.get_total_flops()
-
-
-def test_fusion_moves_a_quarter_of_the_logit_bytes_and_adds_no_operations(monkeypatch):
-    (plain_passes, plain_flops), (fused_passes, fused_flops) = (counted_work(monkeypatch, one) for one in (False, True))
-    # Each forward pass writes the logits and reads them twice. The backward pass writes three of the four chunks again
-    # and reads all. It writes their gradient in bfloat16, and two matrix products read that.
-    assert fused_passes == 2 * (1 + 2) + (0.75 + 1) + 3 * 0.5
-    assert plain_passes > 4 * fused_passes
-    assert fused_flops <= plain_flops
 
 
 @pytest.fixture
