@@ -252,6 +252,11 @@ def keeps_logit_gradient(section: LearnerSection) -> bool:
     return section.fused_kernels and not section.gradient_checkpointing and not section.entropy_coefficient
 
 
+def compiles_layers(section: LearnerSection) -> bool:
+    """Return whether the settings allow compiled layers. Recomputation and ZeRO-3 run their own code in each layer."""
+    return section.fused_kernels and not section.gradient_checkpointing and section.stage < 3
+
+
 class KLSample(NamedTuple):
     """The completions that the model runs on again after an update, to measure the update's KL divergence."""
 

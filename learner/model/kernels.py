@@ -18,11 +18,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from quorum.configs.schema import LearnerSection, RunConfig
+from quorum.configs.schema import RunConfig
 from quorum.errors import first_line
 
 from .. import devices, memory
-from ..batching import keeps_logit_gradient
+from ..batching import compiles_layers, keeps_logit_gradient
 from ..devices import (
     COMPILED_HEAD,
     COMPILED_LAYERS,
@@ -93,11 +93,6 @@ def select_kernels(policy: Policy, config: RunConfig, device: str, on_check: Cal
         used.append(COMPILED_HEAD)
     if used:
         logger.info("These kernels passed their checks and are in use: %s.", ", ".join(used))
-
-
-def compiles_layers(section: LearnerSection) -> bool:
-    """Return whether the settings allow compiled layers. Recomputation and ZeRO-3 run their own code in each layer."""
-    return section.fused_kernels and not section.gradient_checkpointing and section.stage < 3
 
 
 def _passes(name: str, device: str, check: Callable[[], None]) -> bool:

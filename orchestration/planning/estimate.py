@@ -50,8 +50,9 @@ from .gpu_budget import (
 )
 from .kv_cache import KvCache, cache_element_bytes
 from .layout import WIDTH, Layout, cheapest_split, layouts, num_gpus, splits
+from .measured_costs import COMPILED_EFFICIENCY, host_token_seconds
 from .measured_steps import sample_run
-from .memory import FLOAT, HALF, Memory, learner_memory
+from .memory import FLOAT, HALF, Memory, has_compiled_layers, learner_memory
 from .operations import learner_flops_per_token, micro_batches_per_update, recomputed_layers, trained_completions
 from .shape import ModelShape
 from .tradeoffs import (
@@ -78,10 +79,6 @@ PREFILL_EFFICIENCY = 0.5
 """The fraction of the GPU's peak FLOPS that prefill is assumed to reach."""
 FP8_SPEEDUP = 2.0
 """The assumed best-case speedup of weight reads and matrix products in FP8. It does not apply to the KV cache."""
-HOST_TOKEN_SECONDS = 16e-6
-"""The measured time that a sampler's Python thread spends on each generated token. More GPUs do not divide it."""
-SCHEDULER_TOKEN_SECONDS = 24e-6
-"""The measured time that vLLM's scheduler spends on each token. It overlaps with a pass, but caps the rate."""
 HOST_GROUP_SECONDS, HOST_SAMPLER_SECONDS = 1.2e-3, 45e-3
 """The time per prompt and per sampler for which the GPUs wait for the host, from `scripts.benchmarks.host_wait`."""
 HOST_CALL_SECONDS = 0.3e-3
@@ -105,7 +102,7 @@ class Fitted(NamedTuple):
     layer_seconds: float
     """The latency of one layer's kernels in a decode pass. Tensor parallelism does not divide it."""
     learner_efficiency: float
-    """The fraction of the GPU's peak FLOPS that an update reaches."""
+    """The fraction of the GPU's peak FLOPS that an update without compiled layers reaches."""
     expert_cost: float
     """The time of an operation in an expert relative to one in a dense layer, due to routing and small matrices."""
     load_bandwidth: float
@@ -198,10 +195,10 @@ def estimate_rates(
     gathering = (1 - 1 / workers) * FLOAT * shape.vocabulary / device.link  # Each worker receives all logits.
     latency = shape.layers * fitted.layer_seconds + all_reduces * ALL_REDUCE_SECONDS
     pass_seconds = width * shape.num_parameters / workers / speedup / bandwidth + latency
-    scheduling = SCHEDULER_TOKEN_SECONDS - pass_seconds / running
+    on_host = host_token_seconds(config, shape, pass_seconds / running)
     cost = DecodeCost(
         pass_seconds=pass_seconds,
-        token_seconds=max(reading + computing + sending + gathering, HOST_TOKEN_SECONDS, scheduling),
+        token_seconds=max(reading + computing + sending + gathering, on_host),
         prefill_seconds=prompt * (computing + sending),
         max_running=max(1, sampler.concurrent_mean),
     )
@@ -209,7 +206,8 @@ def estimate_rates(
     recomputed, ranks = recomputed_layers(config, shape, hardware.gpu_bytes), config.learner.num_ranks
     flops = learner_flops_per_token(config, shape, mean, recomputed, fitted.expert_cost)
     sent = zero_bytes(config, shape, mean) / (trained_completions(config) * mean / ranks)
-    learning = flops / (fitted.learner_efficiency * device.flops) + sent / hardware.link_between(ranks)
+    efficiency = COMPILED_EFFICIENCY if has_compiled_layers(config.learner, shape) else fitted.learner_efficiency
+    learning = flops / (efficiency * device.flops) + sent / hardware.link_between(ranks)
     return Rates(
         sampler_tokens_per_second=mean / (cost.seconds(mean / running, mean) + prefill),
         **asdict(cost),
@@ -217,7 +215,7 @@ def estimate_rates(
         mean_completion_tokens=mean,
         source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_EFFICIENCY:.0%} of memory "
         f"bandwidth ({cache_efficiency:.0%} for the KV cache) with up to {running:,} concurrent completions, "
-        f"updates at {fitted.learner_efficiency:.0%} of peak FLOPS",
+        f"updates at {efficiency:.0%} of peak FLOPS",
     )
 
 

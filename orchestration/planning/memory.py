@@ -11,6 +11,7 @@ from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.learner.batching import (
     MAX_COALESCED_BYTES,
     bucket_elements,
+    compiles_layers,
     keeps_logit_gradient,
     needs_critic,
     needs_reference,
@@ -149,10 +150,22 @@ def token_bytes(section: LearnerSection, shape: ModelShape, length: int, *, on_g
     assert shape.layer_memory is not None
     precision = precision_of(section)
     if traced := shape.layer_memory.per_token(precision, "cuda" if on_gpu else "cpu", length):
-        return traced
+        return _compiled(traced, shape) if on_gpu and has_compiled_layers(section, shape) else traced
     size = HALF if precision == "bfloat16" else FLOAT
     saved = UNTRACED_FACTOR * size * shape.matrix_features / shape.layers
     return TokenBytes((saved,) * shape.layers, peak=2 * saved, temporary=saved, outside=2 * FLOAT * shape.hidden)
+
+
+def has_compiled_layers(section: LearnerSection, shape: ModelShape) -> bool:
+    """Return whether a rank on a GPU compiles its layers and keeps their activations in bfloat16."""
+    is_dense_transformer = not shape.num_in_experts and not shape.has_recurrent_layers
+    return is_dense_transformer and compiles_layers(section) and precision_of(section) == "bfloat16"
+
+
+def _compiled(traced: TokenBytes, shape: ModelShape) -> TokenBytes:
+    """Return the bytes per token of compiled layers, which recompute the intermediate results of fused operations."""
+    most = HALF * shape.compiled_layer_features
+    return traced._replace(saved=tuple(min(saved, most) for saved in traced.saved))
 
 
 def untraced_note(config: RunConfig, shape: ModelShape, *, on_gpu: bool) -> str | None:

@@ -21,6 +21,8 @@ from .kv_cache import TokenMixer, read_mixers
 
 _EXPERTS = ".experts."
 """A parameter belongs to the experts of a mixture-of-experts model if its name contains this string."""
+_DISTINCT_INPUTS = 4
+"""A dense layer's matrices read four tensors: the attention's input and output, and the MLP's input and activation."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,6 +103,22 @@ class ModelShape:
                 used = self.used_experts if _EXPERTS in name else 1.0
                 total += used * math.prod(size[:-2]) * sum(size[-2:])
         return total
+
+    @cached_property
+    def compiled_layer_features(self) -> float:
+        """The number of elements per token that a compiled dense layer saves for the backward pass.
+
+        The layer saves the inputs and outputs of its matrices, and the input of each norm. Projections that read the
+        same input share it, and the two outputs that are added to the residual stream are not saved.
+        """
+        num_matrices = sum(len(size) > 1 and self.vocabulary not in size for _, size in self.parameters) // self.layers
+        num_norms = sum(len(size) == 1 and name.endswith("weight") for name, size in self.parameters) // self.layers
+        num_shared_inputs = num_matrices - _DISTINCT_INPUTS
+        return self.matrix_features / self.layers + (num_norms - num_shared_inputs - 2) * self.hidden
+
+    @property
+    def has_recurrent_layers(self) -> bool:
+        return any(mixer.is_recurrent for mixer, _ in self.mixers)
 
     @cached_property
     def num_input_embedding(self) -> int:

@@ -79,10 +79,13 @@ def test_a_slow_network_adds_the_time_of_zeros_traffic_only_between_nodes(large)
     assert added_seconds(8) == 0
 
 
-def test_the_host_limits_a_small_models_sampler_on_any_number_of_gpus():
+@pytest.mark.parametrize(("overrides", "seconds"), [([], 9e-6), (["rollout.stop=[Question]"], 16e-6)])
+def test_the_host_limits_a_small_models_sampler_on_any_number_of_gpus(overrides, seconds):
+    """Stop strings turn multi-step decoding off."""
     hardware = Hardware(gpus=8, gpu_bytes=180e9, device=find_device("b200"))
     planner = Planner(make_shape("0.5B", PUBLISHED["qwen2.5-0.5b"]), hardware, None, 100)
-    assert planner.rates(load_config("srt", ["rollout.tensor_parallel_size=2"])).sampler_tokens_per_second < 62_500
+    rates = planner.rates(load_config("srt", ["rollout.tensor_parallel_size=2", *overrides]))
+    assert seconds <= rates.token_seconds < 1.5 * seconds
 
 
 @pytest.mark.parametrize(
