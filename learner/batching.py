@@ -252,9 +252,13 @@ def keeps_logit_gradient(section: LearnerSection) -> bool:
     return section.fused_kernels and not section.gradient_checkpointing and not section.entropy_coefficient
 
 
-def compiles_layers(section: LearnerSection) -> bool:
-    """Return whether the settings allow compiled layers. Recomputation and ZeRO-3 run their own code in each layer."""
-    return section.fused_kernels and not section.gradient_checkpointing and section.stage < 3
+def allows_compiled_layers(section: LearnerSection) -> bool:
+    """Return whether the settings allow compiled layers.
+
+    Recomputation, ZeRO-3 and sequence parallelism run their own code in each layer.
+    """
+    has_own_code = section.gradient_checkpointing or section.stage == 3 or section.sequence_parallel_size > 1
+    return section.fused_kernels and not has_own_code
 
 
 class KLSample(NamedTuple):

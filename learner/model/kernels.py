@@ -22,7 +22,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import first_line
 
 from .. import devices, memory
-from ..batching import compiles_layers, keeps_logit_gradient
+from ..batching import allows_compiled_layers, keeps_logit_gradient
 from ..devices import (
     COMPILED_HEAD,
     COMPILED_LAYERS,
@@ -83,7 +83,7 @@ def select_kernels(policy: Policy, config: RunConfig, device: str, on_check: Cal
     # The layers are compiled for their attention kernel, so that is chosen first.
     if section.fused_kernels and section.flash_attention_4 and enable_flash_attention(policy, device):
         used.append(FLASH_ATTENTION)
-    if compiles_layers(section) and can_compile_layers(policy.model) and passes(COMPILED_LAYERS):
+    if allows_compiled_layers(section) and can_compile_layers(policy.model) and passes(COMPILED_LAYERS):
         compile_layers(policy.model)
         used.append(COMPILED_LAYERS)
     elif section.fused_kernels and passes(LIGER) and devices.apply_liger(policy.model):

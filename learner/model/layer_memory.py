@@ -86,6 +86,11 @@ class LayerMemory:
             return []
         return [max(0.0, saved - short.saved[-1]) for saved in long.saved]
 
+    def can_compile(self) -> bool:
+        """Return whether the model's layers can be compiled on a GPU. A model that cannot be traced does not count."""
+        is_traced = self.per_token("bfloat16", "cuda", TRACED_LENGTHS[0]) is not None
+        return is_traced and self._tracer("bfloat16", "cuda").can_compile
+
     def attention_shapes(self) -> frozenset[AttentionShape] | None:
         """Return the shapes with which layers call the variable-length kernel, or None if they cannot be traced."""
         try:

@@ -25,6 +25,7 @@ from transformers import AttentionInterface
 
 from .. import devices
 from .attention import PACKED, ULYSSES, AttentionShape, kernel_shape, packed_attention
+from .compiled import can_compile_layers
 from .fake_tensors import Allocation, FakeOperations, FakeTensor
 from .norms import use_fast_norms
 from .policy import Policy
@@ -75,6 +76,7 @@ class Tracer:
                 self._prepare_layers(model, layers)
                 autocast = torch.bfloat16 if precision == "autocast" else None
                 self._policy = Policy(model, temperature=1.0, autocast=autocast)
+        self.can_compile = can_compile_layers(model)
         if model.config._attn_implementation == ULYSSES:  # A trace must not call other ranks.
             model.set_attn_implementation(PACKED)
         if device == "cpu":

@@ -9,11 +9,11 @@ from .shape import ModelShape
 COMPILED_EFFICIENCY = 0.48
 """The fraction of an H200's peak FLOPS that an update with compiled layers reaches."""
 MULTI_STEP_TOKEN_SECONDS = 9e-6
-"""The time per token to which the host limits a sampler on an H200, with multi-step decoding."""
+"""The host's time per generated token with multi-step decoding, measured beside an H200."""
 HOST_TOKEN_SECONDS = 16e-6
 """The time that a sampler's Python thread spends on each token without multi-step decoding."""
 SCHEDULER_TOKEN_SECONDS = 24e-6
-"""The time that vLLM's scheduler then spends on each token. It overlaps with a pass, but caps the rate."""
+"""The time of vLLM's scheduler per token without multi-step decoding. It overlaps with a pass, but caps the rate."""
 
 
 def host_token_seconds(config: RunConfig, shape: ModelShape, overlapped_seconds: float) -> float:
@@ -21,8 +21,8 @@ def host_token_seconds(config: RunConfig, shape: ModelShape, overlapped_seconds:
 
     `overlapped_seconds` is each token's share of the fixed time of a decode pass.
     """
-    rollout = config.rollout
-    has_single_steps = rollout.stop or config.replays_routing or rollout.engine.options.get("speculative_config")
-    if has_single_steps or shape.has_recurrent_layers:
+    options = config.rollout.engine.options
+    has_single_step_engine = options.get("speculative_config") or options.get("async_scheduling") is False
+    if has_single_step_engine or config.rollout.stop or config.replays_routing or shape.has_recurrent_layers:
         return max(HOST_TOKEN_SECONDS, SCHEDULER_TOKEN_SECONDS - overlapped_seconds)
     return MULTI_STEP_TOKEN_SECONDS

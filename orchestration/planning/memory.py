@@ -10,8 +10,8 @@ from typing import Literal, NamedTuple
 from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.learner.batching import (
     MAX_COALESCED_BYTES,
+    allows_compiled_layers,
     bucket_elements,
-    compiles_layers,
     keeps_logit_gradient,
     needs_critic,
     needs_reference,
@@ -158,8 +158,9 @@ def token_bytes(section: LearnerSection, shape: ModelShape, length: int, *, on_g
 
 def has_compiled_layers(section: LearnerSection, shape: ModelShape) -> bool:
     """Return whether a rank on a GPU compiles its layers and keeps their activations in bfloat16."""
-    is_dense_transformer = not shape.num_in_experts and not shape.has_recurrent_layers
-    return is_dense_transformer and compiles_layers(section) and precision_of(section) == "bfloat16"
+    if not allows_compiled_layers(section) or precision_of(section) != "bfloat16":
+        return False
+    return shape.layer_memory is not None and shape.layer_memory.can_compile()
 
 
 def _compiled(traced: TokenBytes, shape: ModelShape) -> TokenBytes:

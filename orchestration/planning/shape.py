@@ -21,6 +21,8 @@ from .kv_cache import TokenMixer, read_mixers
 
 _EXPERTS = ".experts."
 """A parameter belongs to the experts of a mixture-of-experts model if its name contains this string."""
+_RESIDUAL_OUTPUTS = 2
+"""The attention and the MLP each add one output to the residual stream."""
 _DISTINCT_INPUTS = 4
 """A dense layer's matrices read four tensors: the attention's input and output, and the MLP's input and activation."""
 
@@ -109,12 +111,14 @@ class ModelShape:
         """The number of elements per token that a compiled dense layer saves for the backward pass.
 
         The layer saves the inputs and outputs of its matrices, and the input of each norm. Projections that read the
-        same input share it, and the two outputs that are added to the residual stream are not saved.
+        same input share it. Outputs that are added to the residual stream are not saved. Every norm is assumed to have
+        the model's hidden size.
         """
         num_matrices = sum(len(size) > 1 and self.vocabulary not in size for _, size in self.parameters) // self.layers
         num_norms = sum(len(size) == 1 and name.endswith("weight") for name, size in self.parameters) // self.layers
         num_shared_inputs = num_matrices - _DISTINCT_INPUTS
-        return self.matrix_features / self.layers + (num_norms - num_shared_inputs - 2) * self.hidden
+        num_unsaved = num_shared_inputs + _RESIDUAL_OUTPUTS
+        return self.matrix_features / self.layers + (num_norms - num_unsaved) * self.hidden
 
     @property
     def has_recurrent_layers(self) -> bool:
