@@ -31,9 +31,9 @@ def test_the_planned_step_and_memory_match_the_random_workload():
     assert not sampler_memory(config, shape, device_bytes=H200.gpu_bytes).sleeps
 
 
-def test_the_planned_generation_matches_the_run_on_gsm8k():
-    config, shape = plan("granite-350m", 320, 512)
-    assert Planner(shape, H200, mean_tokens=178).step(config).rollout_seconds == pytest.approx(2.7, rel=0.25)
+def test_the_planned_step_matches_the_run_on_gsm8k():
+    config, shape = plan("granite-350m", 320, 2048, "learner.max_tokens_per_micro_batch=32768")
+    assert Planner(shape, H200, mean_tokens=178).step(config).seconds == pytest.approx(6.2, rel=0.25)
 
 
 @pytest.mark.parametrize(
