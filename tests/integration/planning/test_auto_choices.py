@@ -206,7 +206,7 @@ def test_t4_advice_is_for_the_supported_types_and_counts_the_processes(tmp_path,
 
 @pytest.mark.slow
 def test_run_that_fits_only_with_long_prompts_is_not_refused(tmp_path, monkeypatch):
-    words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 81559, 200)]
+    words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 65536, 200)]
     assert check_run("replication", words, None).config.learner.gradient_checkpointing
     notes = check_run("replication", [*words, "learner.gradient_checkpointing=false"], None).checked.notes
     assert any("activations exceed the memory" in note for note in notes)
