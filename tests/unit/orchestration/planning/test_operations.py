@@ -86,6 +86,7 @@ def test_the_host_limits_a_small_models_sampler_on_any_number_of_gpus(overrides,
     planner = Planner(make_shape("0.5B", PUBLISHED["qwen2.5-0.5b"]), hardware, None, 100)
     rates = planner.rates(load_config("srt", ["rollout.tensor_parallel_size=2", *overrides]))
     assert seconds <= rates.token_seconds < 1.5 * seconds
+    assert rates.sampler_tokens_per_second < 1 / seconds
 
 
 @pytest.mark.parametrize(
