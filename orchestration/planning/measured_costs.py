@@ -1,4 +1,4 @@
-"""The planner's costs that were measured with Quorum itself. docs/results/speed-and-memory.md has the runs."""
+"""The planner's costs that come from Quorum's own runs. docs/results/speed-and-memory.md has those on an H200."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from quorum.configs.schema import RunConfig
 from .shape import ModelShape
 
 COMPILED_EFFICIENCY = 0.48
-"""The fraction of an H200's peak FLOPS that an update with compiled layers reaches."""
+"""The fraction of the peak FLOPS that an update with compiled layers reaches. It is fitted to one run on an H200."""
 MULTI_STEP_TOKEN_SECONDS = 9e-6
-"""The host's time per generated token with multi-step decoding, measured beside an H200."""
+"""The host's time per generated token with multi-step decoding. It is fitted to one run on an H200."""
 HOST_TOKEN_SECONDS = 16e-6
 """The time that a sampler's Python thread spends on each token without multi-step decoding."""
 SCHEDULER_TOKEN_SECONDS = 24e-6
