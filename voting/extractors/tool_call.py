@@ -57,6 +57,8 @@ _ATTEMPTED_CALL = re.compile(
 It does not match mathematics in a reply, such as `f(x) = 2x` or a LaTeX fraction.
 """
 _JSON_CONSTANTS = {"true": True, "false": False, "null": None}
+_MAX_CALLS = MAX_CHARACTERS // len(canonical_json({"name": "f", "arguments": {}}))
+"""The number of shortest possible calls that fit in an answer."""
 
 
 class ToolCallOptions(Options):
@@ -151,6 +153,9 @@ def _reply(text: str) -> str:
 def _all_calls(reply: str, options: ToolCallOptions | None) -> Iterator[Call]:
     """Yield each tool call in a reply, using the parser for its format."""
     if (name := find_format(reply)) and has_parser():
+        # The parser reads the whole reply before it returns a call, which takes seconds for a long loop.
+        if max(map(reply.count, FORMATS[name].openers)) > _MAX_CALLS:
+            raise ValueError(f"The text begins more than {_MAX_CALLS} tool calls.")
         schemas = parameter_schemas(options.tools) if options else {}
         yield from (_call(*call) for call in parse_calls(reply, name, schemas))
         return

@@ -21,6 +21,7 @@ from quorum.types import Declarations
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import canonical_json
+from quorum.voting.extractors.tool_call import extract_tool_call
 from quorum.voting.inputs import with_columns
 from quorum.voting.phases import Phases
 from tests.support.rollouts import make_request
@@ -103,6 +104,18 @@ def test_vote_takes_types_from_each_prompts_tools() -> None:
         *typed, guessed = voting.tally(groups)
     assert [(one.answers, one.advice) for one in typed] == [((ANSWER,) * 5, "")] * 3
     assert guessed.cluster == (0, 0, 1, 1, 1) and "columns.tools" in guessed.advice
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_loop_of_more_calls_than_fit_in_an_answer_abstains_without_being_parsed(name, monkeypatch) -> None:
+    monkeypatch.setattr("quorum.voting.extractors.tool_call.parse_calls", lambda *_: pytest.fail("It was parsed."))
+    assert read(CALLS[name] * 4000) == (None, None)
+
+
+def test_the_size_of_the_answer_alone_limits_the_number_of_calls() -> None:
+    call = "<tool_call>f</tool_call>"  # Its canonical form has 27 characters, and an answer may have 100,000.
+    assert json.loads(extract_tool_call(call * 3703)) == [{"name": "f", "arguments": {}}] * 3703
+    assert extract_tool_call(call * 3704) is None
 
 
 def test_light_install_reads_the_other_formats_and_names_the_package(monkeypatch) -> None:
