@@ -11,5 +11,5 @@ export SIGTERM_TRIALS
   tests/integration/faults/test_chaos.py \
   tests/integration/faults/test_exits.py::test_sigterm_to_all_processes_always_leaves_a_checkpoint \
   tests/integration/faults/test_rank_actors.py::test_surviving_samplers_get_every_version_through_repeated_kills \
-  tests/integration/main_paths/test_resume_exact.py::test_kills_resumes_and_wrong_ground_truth_do_not_change_the_results
+  tests/integration/resumes/test_repeated_kills.py
 .venv/bin/python -m tests.integration.long_chaos "$minutes" "$seed"

@@ -1,6 +1,6 @@
 """Complete runs with Ray, two vLLM samplers and two ZeRO ranks, started as a user would start them.
 
-main_paths/test_resume_exact.py covers runs that are stopped or killed.
+main_paths/test_resume_exact.py and resumes/test_repeated_kills.py cover runs that are killed.
 """
 
 from __future__ import annotations
