@@ -57,8 +57,9 @@ _ATTEMPTED_CALL = re.compile(
 It does not match mathematics in a reply, such as `f(x) = 2x` or a LaTeX fraction.
 """
 _JSON_CONSTANTS = {"true": True, "false": False, "null": None}
-_MAX_CALLS = MAX_CHARACTERS // len(canonical_json({"name": "f", "arguments": {}}))
-"""The number of shortest possible calls that fit in an answer."""
+_SHORTEST_CALL = canonical_json({"name": "f", "arguments": {}})
+_MAX_CALLS = MAX_CHARACTERS // len(_SHORTEST_CALL)
+"""An answer with more calls than this always exceeds `MAX_CHARACTERS`."""
 
 
 class ToolCallOptions(Options):
@@ -154,8 +155,9 @@ def _all_calls(reply: str, options: ToolCallOptions | None) -> Iterator[Call]:
     """Yield each tool call in a reply, using the parser for its format."""
     if (name := find_format(reply)) and has_parser():
         # The parser reads the whole reply before it returns a call, which takes seconds for a long loop.
-        if max(map(reply.count, FORMATS[name].openers)) > _MAX_CALLS:
-            raise ValueError(f"The text begins more than {_MAX_CALLS} tool calls.")
+        num_calls = max(reply.count(opener) for opener in FORMATS[name].openers)
+        if num_calls > _MAX_CALLS:
+            raise ValueError(f"The text has {num_calls} tool calls, but an answer can hold at most {_MAX_CALLS}.")
         schemas = parameter_schemas(options.tools) if options else {}
         yield from (_call(*call) for call in parse_calls(reply, name, schemas))
         return
