@@ -26,9 +26,10 @@ from quorum.utils.deadline import run_within
 from quorum.utils.terminal import print_status
 
 from ..records.run_dir import COMMIT, commit, resolve_run
+from .read_files import loads_code_unnamed
 from .runtime_env import merge_runtime_envs
 from .supervisor import resume_overrides
-from .upload import select_upload
+from .upload import PROJECT, select_upload
 from .upload_checks import HOW_TO_EXCLUDE, check_upload
 
 T = TypeVar("T")
@@ -98,7 +99,7 @@ class Submission:
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
     """The Ray runtime environment that the user gave. Its environment variables take precedence over Quorum's."""
     named_paths: tuple[str, ...] = ()
-    """The paths in `working_dir` that the settings name. They are uploaded besides the Python files."""
+    """The paths in `working_dir` that the settings name, in the form that `select_upload` takes."""
 
     @property
     def changes(self) -> tuple[str, ...]:
@@ -216,6 +217,9 @@ class Jobs:
             if job.name == wanted.name or job.run == wanted.run:
                 self.require_ended(job)
         number = 1 + max((job.number for job in before if job.name == wanted.name), default=0)
+        if wanted.resume:  # The stored run keeps the functions and files that earlier commands gave it.
+            earlier = (path for job in before if job.run == wanted.run for path in job.named_paths)
+            wanted = replace(wanted, named_paths=tuple(sorted({*wanted.named_paths, *earlier})))
         metadata = {NAME: wanted.name, RUN: wanted.run, WORDS: json.dumps(wanted.words), NUMBER: str(number)}
         metadata |= {DEADLINES: json.dumps(dict(wanted.deadlines)), CHANGES: json.dumps(wanted.changes)}
         metadata[RUNTIME_ENV] = json.dumps(dict(wanted.runtime_env))
@@ -289,10 +293,13 @@ class Jobs:
         excludes = runtime_env.get("excludes", [])
         with TemporaryDirectory(prefix="quorum-upload-") as scratch:
             if working_dir is not None:
+                if os.path.isdir(working_dir) and loads_code_unnamed(Path(working_dir), runtime_env):
+                    named_paths = [*named_paths, PROJECT]
                 environment["working_dir"] = self._stage(working_dir, Path(scratch, "work"), excludes, named_paths)
             if modules := environment.get("py_modules"):
                 environment["py_modules"] = [
-                    self._stage(module, Path(scratch, str(index)), excludes) for index, module in enumerate(modules)
+                    self._stage(module, Path(scratch, str(index)), excludes, [PROJECT])
+                    for index, module in enumerate(modules)
                 ]
             self._request(
                 lambda: self._client.submit_job(
@@ -306,7 +313,7 @@ class Jobs:
             )
         return self.job(new_id)
 
-    def _stage(self, source: str, scratch: Path, excludes: Sequence[str], named_paths: Sequence[str] = ()) -> str:
+    def _stage(self, source: str, scratch: Path, excludes: Sequence[str], named_paths: Sequence[str]) -> str:
         """Return a folder in `scratch` with the files of the directory `source` that may be uploaded.
 
         A URI or a single file is returned unchanged.

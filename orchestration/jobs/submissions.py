@@ -25,8 +25,8 @@ from quorum.utils.deadline import run_within
 from ..config_loader import load_run_config
 from .client import SUBMIT_SECONDS, Job, Submission, job_variables, require_ray
 from .runtime_env import check_runtime_env, merge_runtime_envs
-from .supervisor import config_argument
-from .upload_checks import check_needed_files, named_paths, paths_among
+from .supervisor import config_argument, resume_overrides
+from .upload_checks import check_needed_files, named_paths, resumed_paths
 
 _ALLOWED = re.compile(r"[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?")
 
@@ -123,8 +123,9 @@ def submission_from_job(
     merged_env = merge_runtime_envs(job.runtime_env, runtime_env or {})
     check_runtime_env(merged_env)  # Ray reads the requirements files again, and they may have changed.
     deadlines = _deadlines_of_job(job, overrides)
-    newly_named = [] if working_dir is None else paths_among(override_values(overrides), working_dir)
     words = migrated_overrides(migrated_arguments(job.words))
+    typed = override_values([*resume_overrides(words), *job.changes, *overrides])
+    newly_named = [] if working_dir is None else resumed_paths(config_argument(words), typed, working_dir)
     return Submission(
         name=job.name,
         run=job.run,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -13,6 +13,8 @@ from pathlib import Path
 from quorum.configs.secrets import has_credentials
 from quorum.errors import ConfigError, join_names
 from quorum.utils.text_files import read_text
+
+from .read_files import files_read_from
 
 RUNS = "/runs/"
 """The pattern of the run directories, which are never uploaded."""
@@ -24,11 +26,8 @@ _PROJECT_FILES = (
     *("*.egg-info/*", "*.dist-info/*"),
 )
 """The patterns of Python modules and of a project's metadata, which declares its plug-ins and dependencies."""
-# Extensions of the files that a run may read from a model or data directory. Files with other extensions may be left
-# out of the upload to the cluster without causing an error.
-_READ_SUFFIXES = frozenset(
-    ".safetensors .bin .json .jsonl .parquet .arrow .csv .tsv .gz .model .tiktoken .txt .jinja .py .yaml".split()
-)
+PROJECT = "<project>"
+"""Stands among a job's named paths for all files that match `_PROJECT_FILES`."""
 
 
 @dataclass(slots=True)
@@ -44,7 +43,7 @@ class Upload:
     credentials: list[Path] = field(default_factory=list)
     """The files that are left out because of their contents."""
     unused: list[Path] = field(default_factory=list)
-    """The files that are left out because they are neither Python code nor metadata, and nothing names them."""
+    """The files that are left out because the run does not read them."""
     named_credentials: list[Path] = field(default_factory=list)
     """The files that look like credentials, but are uploaded because the settings or `LIST_FILE` name them."""
 
@@ -57,7 +56,7 @@ class Upload:
         """Return the sentences that tell the user what is left out."""
         kinds = {
             "leaves out these hidden files": self.hidden,
-            f"leaves out these files, which no setting names (to add one, list it in {LIST_FILE})": self.unused,
+            f"leaves out these files, which the run does not read (to add one, list it in {LIST_FILE})": self.unused,
             "leaves out these files, which seem to hold credentials": self.credentials,
             "includes these files, which seem to hold credentials, because you have named them": self.named_credentials,
         }
@@ -76,14 +75,15 @@ class Upload:
             (folder / name).symlink_to(self.top / name)
 
 
-def select_upload(directory: Path, excludes: Sequence[str] = (), named: Iterable[str] = ()) -> Upload:
-    """Select the Python files and the metadata in `directory`, and what `named` and its `LIST_FILE` name.
+def select_upload(directory: Path, excludes: Sequence[str] = (), named: Collection[str] = ()) -> Upload:
+    """Select the files in `directory` that `named` and its `LIST_FILE` name.
 
     Args:
         directory: The job's working directory, or a Python package.
         excludes: Patterns to leave out, besides those of Ray, .gitignore and .rayignore.
         named: The relative paths and globs in the job's settings. They may be hidden. Only a file that is named by
-            itself may hold credentials.
+            itself may hold credentials. A folder stands for the files that a run reads from it, or for all of its files
+            if its name ends in a slash. `PROJECT` stands for the Python files and the project's metadata.
 
     Raises:
         ConfigError: A line of `LIST_FILE` adds no file to the upload.
@@ -97,6 +97,10 @@ def select_upload(directory: Path, excludes: Sequence[str] = (), named: Iterable
     wanted = {Path(os.path.normpath(name)) for name in (*named, *listed)}
     needed = wanted.union(*(_matches(top, str(name)) for name in wanted))
     on_the_way = {folder for name in needed for folder in name.parents}
+    whole = (*listed, *(name for name in named if name.endswith("/")))
+    whole_folders = set[Path]().union(*(_matches(top, name) for name in whole)) - {Path()}
+    read = set[Path]().union(*(matching_files(top, name) for name in (*named, *listed) if Path(name).parts))
+    project_files = _PROJECT_FILES if PROJECT in named else ()
 
     def is_left_out(path: Path) -> bool:
         name = path.relative_to(top)
@@ -106,8 +110,8 @@ def select_upload(directory: Path, excludes: Sequence[str] = (), named: Iterable
         if name not in needed and _is_hidden(path, top / start):
             upload.hidden.append(name)
             return True
-        is_named = name in needed or start != Path()
-        if path.is_file() and not is_named and not any(map(name.match, _PROJECT_FILES)):
+        is_read = name in read or not whole_folders.isdisjoint(name.parents)
+        if path.is_file() and not is_read and not any(map(name.match, project_files)):
             upload.unused.append(name)
             return True
         return False
@@ -183,8 +187,7 @@ def matching_files(folder: Path, pattern: str) -> set[Path]:
     files = set()
     for name in _matches(folder, pattern):
         if (folder / name).is_dir():
-            inside = glob.glob("**", root_dir=folder / name, recursive=True)  # Skips hidden files and folders.
-            files |= {Path(name, file) for file in inside if Path(file).suffix in _READ_SUFFIXES}
+            files |= {name / file for file in files_read_from(folder / name)}
         else:
             files.add(name)
     return {Path(os.path.normpath(file)) for file in files if (folder / file).is_file()}

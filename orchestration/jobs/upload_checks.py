@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.identity import is_path_setting
+from quorum.configs.identity import is_path_setting, is_under
 from quorum.configs.load import find_file, preset_names, read_tree
 from quorum.configs.reward_sections import is_file_source, source_of
 from quorum.configs.schema import RunConfig
@@ -21,9 +22,11 @@ from quorum.data.prepare.write import prepared_paths
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, join_names
 from quorum.utils.trees import flattened
+from quorum.voting.answers.sql_execution import DATABASE_SUFFIXES
 
 from ..setup.checks.database_checks import database_paths
-from .upload import Upload, matching_files, select_upload
+from .read_files import names_local_code
+from .upload import PROJECT, Upload, matching_files, select_upload
 
 NUM_LARGEST = 3
 """How many of the largest files or folders to name in the error about a working directory that is too large."""
@@ -33,6 +36,8 @@ HOW_TO_EXCLUDE = (
 )
 # The directory of the demo data. It is installed with Quorum on every node, so a job need not upload it.
 _SHIPPED_DATA = "data/demo/"
+_LIST_ITEM = re.compile(r"\.[0-9]+\b.*")
+_DATABASE_OPTIONS = ("voting.equivalence.options.directory", "voting.equivalence.options.databases")
 
 
 def check_upload(upload: Upload) -> None:
@@ -101,17 +106,55 @@ def named_paths(config: RunConfig, source: str | None, working_dir: Path) -> lis
     return sorted({*globs, *paths_among(config.model_dump(mode="json"), working_dir)})
 
 
+def resumed_paths(source: str | None, typed: Mapping[str, Any], working_dir: Path) -> list[str]:
+    """Return the paths that a resume's overrides name, and those of its configuration file, which may be edited.
+
+    The settings are not loaded, because the stored run may be invisible from this machine.
+    """
+    has_file = source is not None and (working_dir / source).is_file()
+    files = [path for _, path in _config_files(source, working_dir)] if has_file else []
+    settings = dict(flattened(typed))
+    for file in files:
+        replaced = tuple(_LIST_ITEM.sub("", name) for name in settings)
+        own = flattened(read_tree(working_dir / file)[0])
+        settings |= {name: value for name, value in own if not is_under(name, replaced)}
+    return [*(file for file in files if not os.path.isabs(file)), *paths_among(settings, working_dir)]
+
+
 def paths_among(settings: Mapping[str, Any], working_dir: Path) -> list[str]:
-    """Return the paths and globs in `working_dir` among the nested `settings`, with a prepared set's other files."""
+    """Return the paths and globs in `working_dir` among the nested `settings`, in the form of `select_upload`.
+
+    A prepared set brings its other files, and code brings the project that it may import.
+    """
     texts = [(name, value) for name, value in flattened(settings) if isinstance(value, str) and value]
-    paths = [Path(text) for name, text in texts if _may_name_folder(name, text) or os.path.isfile(working_dir / text)]
+    paths = [Path(text) for _, text in texts if os.path.isfile(working_dir / text)]
+    folders = [(name, Path(text)) for name, text in texts if _may_name_folder(name, text)]
+    folders = [(name, path) for name, path in folders if _is_inside(path) and os.path.isdir(working_dir / path)]
+    runs_model_code = dict(flattened(settings)).get("model.trust_remote_code") is True
+    in_folders = [one for name, path in folders for one in _read_from(name, path, runs_model_code=runs_model_code)]
     globs = [value for name, value in texts if is_path_setting(name)]
     globs = [value for value in globs if glob.has_magic(value) and not os.path.isabs(value)]
     matched = [file for value in globs for file in matching_files(working_dir, value)]
     paths += [beside for path in paths if path.suffix == ".parquet" for beside in prepared_paths(path)]
     paths += [beside for file in matched if file.suffix == ".parquet" for beside in prepared_paths(file)[1:]]
-    inside = [path for path in paths if not path.is_absolute() and path.parts and ".." not in path.parts]
-    return sorted({*globs, *(str(path) for path in inside if os.path.exists(working_dir / path))})
+    files = [str(path) for path in paths if _is_inside(path) and os.path.exists(working_dir / path)]
+    code = [PROJECT] if names_local_code(settings, working_dir) else []
+    return sorted({*globs, *files, *in_folders, *code})
+
+
+def _is_inside(path: Path) -> bool:
+    return not path.is_absolute() and bool(path.parts) and ".." not in path.parts
+
+
+def _read_from(setting: str, folder: Path, *, runs_model_code: bool) -> list[str]:
+    """Return the names and globs of what a run reads from the folder that a setting names."""
+    escaped = glob.escape(str(folder))
+    if setting.startswith(_DATABASE_OPTIONS):
+        return [f"{escaped}/**/*{suffix}" for suffix in DATABASE_SUFFIXES]
+    if not is_path_setting(setting) and not setting.startswith("rollout.engine."):
+        return [f"{folder}/"]  # The user's function or plug-in may read any file.
+    has_code = runs_model_code and not setting.startswith(("data.", "evaluation."))
+    return [str(folder), f"{escaped}/*.py"] if has_code else [str(folder)]
 
 
 def _may_name_folder(setting: str, value: str) -> bool:

@@ -60,7 +60,7 @@ _CHECKED_DATE_CALLS = 200
 
 A checked call goes through Python and is many times slower. After these calls, the query restarts without the check.
 """
-_DATABASE_SUFFIXES = (".sqlite", ".sqlite3", ".db")
+DATABASE_SUFFIXES = (".sqlite", ".sqlite3", ".db")
 _MAX_COLUMN_ORDERS = 120
 """The limit on the orders that are tried for columns whose values do not tell them apart."""
 
@@ -87,12 +87,12 @@ def database_file(path: Path) -> Path:
     folder = os.path.expanduser(path)
     if not os.path.isdir(folder):
         return path
-    files = [one for one in Path(folder).glob("*") if one.suffix in _DATABASE_SUFFIXES]
+    files = [one for one in Path(folder).glob("*") if one.suffix in DATABASE_SUFFIXES]
     chosen = [one for one in files if one.stem == path.name] or files
     if len(chosen) != 1:
         raise DataError(
             f"The folder {path} must hold one SQLite database, but has {len(files)} files that end in "
-            f"{' or '.join(_DATABASE_SUFFIXES)}. Give the path of a database file with at least one table."
+            f"{' or '.join(DATABASE_SUFFIXES)}. Give the path of a database file with at least one table."
         )
     return path / chosen[0].name
 

@@ -189,7 +189,7 @@ def write(folder: Path, sizes: dict[str, int]) -> Path:
 
 def test_oversized_upload_error_lists_the_largest_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray._private.ray_constants.DASHBOARD_CLIENT_MAX_SIZE", 100)
-    work = write(tmp_path, {"models/a.bin": 70, "models/b.bin": 20, "my.py": 1, "unused.bin": 1000})
+    work = write(tmp_path, {"models/a.safetensors": 70, "models/b.safetensors": 21, "unused.bin": 1000})
     named = ["models", "data.parquet"]
     check_upload(select_upload(work, named=named))
     write(work, {"data.parquet": 10})

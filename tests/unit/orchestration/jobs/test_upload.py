@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.orchestration.jobs.upload import PROJECT as WHOLE_PROJECT
 from quorum.orchestration.jobs.upload import select_upload
 from tests.support.sample_data import write_set
 from tests.support.source_rules import ROOT
@@ -28,9 +29,12 @@ CREDENTIALS = {
     "generated.py": "#" * 300_000 + f"\nKEY = 'hf_{RANDOM}'",
     "requirements.txt": "--index-url https://me:pass@index.example/simple",
 }
+JUDGE = "def judge(completions, **_): ..."
+REWARD = "voting.rewards=[vote, {function: 'judge.py:judge'}]"
 PROJECT = {
     "code/secrets.py": 'api_key = os.environ["API_KEY"]  # As in https://user:password@host',
     "code/runs/tokens.py": "",
+    "judge.py": JUDGE,
     "odd [name] *.py": "",
     "pyproject.toml": "",
     "mine.egg-info/entry_points.txt": "",
@@ -45,11 +49,89 @@ def submit(*words: str) -> str:
 
 def test_only_python_files_metadata_and_named_files_are_uploaded(ray: FakeRay) -> None:
     write(dict.fromkeys([*HIDDEN, "runs/a/config.yaml"], "x") | UNUSED | CREDENTIALS | PROJECT)
-    hidden, unused, credentials, *_ = submit("my.yaml").splitlines()
+    hidden, unused, credentials, *_ = submit("my.yaml", REWARD).splitlines()
     assert ray.packed == [BASICS | set(PROJECT)]
     assert hidden.endswith(": .envrc, .git-credentials, .kube, .pypirc, .ssh, a/.aws, a/b/.env")
     assert unused.endswith(f"list it in .quorum-upload): {', '.join(sorted(UNUSED))}")
     assert credentials.endswith(f": {', '.join(sorted(CREDENTIALS))}")
+
+
+STRAY = ("client.p12", "prod.env", "credentials.py", "secrets.yaml", "token.txt", "login.db", "training_args.bin")
+
+
+def test_run_without_code_uploads_no_python_file_or_metadata(ray: FakeRay) -> None:
+    write(PROJECT | {"credentials.py": "", "mine.egg-info/entry_points.txt": "[console_scripts]\nmine = judge:judge"})
+    assert "credentials.py" in submit("my.yaml", '--runtime-env={"pip": ["emoji"]}')
+    ray.end("quorum-a-1", "FAILED")
+    assert quorum("resume", "a", "run.num_steps=9").exit_code == 0
+    assert ray.packed == [BASICS, BASICS]
+
+
+@pytest.mark.parametrize(
+    ("setting", "read", "unread"),
+    [
+        ("model.path", ["model.safetensors", "config.json", "merges.txt", "LICENSE"], ["login.json", "log.jsonl"]),
+        ("rollout.engine.options.tokenizer", ["tokenizer_config.json", "spiece.model"], ["login.json"]),
+        ("evaluation.data.0.path", ["test/a.jsonl.zst", "train.csv"], []),
+        ("evaluation.data.0.path", ["dataset_dict.json", "test/state.json", "test/data.arrow"], ["login.json"]),
+    ],
+)
+def test_named_folder_gives_only_the_files_that_the_run_reads(
+    ray: FakeRay, setting: str, read: list[str], unread: list[str]
+) -> None:
+    write({f"folder/{name}": "{}" for name in (*read, *unread, *STRAY)})
+    submit("my.yaml", f"{setting}=folder")
+    assert ray.packed == [BASICS | {f"folder/{name}" for name in read}]
+
+
+def test_folder_of_databases_gives_only_databases(ray: FakeRay) -> None:
+    write({"bases/shop/shop.sqlite": "", "bases/prod.env": "", "bases/login.json": ""})
+    submit("my.yaml", "voting.equivalence={name: sql, options: {directory: bases, databases: [shop]}}")
+    assert ray.packed == [BASICS | {"bases/shop/shop.sqlite"}]
+
+
+def test_trusted_model_brings_its_own_code_only(ray: FakeRay) -> None:
+    model = {"sft/model.safetensors": "", "sft/modeling_mine.py": ""}
+    write(model | {"sft/prod.env": "", "credentials.py": ""})
+    submit("my.yaml", "model.path=sft", "model.trust_remote_code=true")
+    assert ray.packed == [BASICS | set(model)]
+
+
+def test_folder_in_the_options_of_a_function_arrives_whole(ray: FakeRay) -> None:
+    files = {"judge.py": JUDGE, "rubrics/short.md": ""}
+    write(files)
+    submit("my.yaml", "voting.rewards=[vote, {function: 'judge.py:judge', options: {folder: rubrics}}]")
+    assert ray.packed == [BASICS | set(files)]
+
+
+@pytest.mark.parametrize(
+    ("files", "words"),
+    [
+        ({"quorum/__init__.py": ""}, []),
+        ({"mine.egg-info/entry_points.txt": "[vllm.general_plugins]\nmine = helper:register"}, []),
+        ({}, ["--env=PYTHONPATH=src"]),
+        ({}, ["rollout.engine.options.worker_cls=helper.Worker"]),
+    ],
+)
+def test_code_that_libraries_load_is_uploaded(ray: FakeRay, files: dict[str, str], words: list[str]) -> None:
+    write(files | {"helper.py": ""})
+    submit("my.yaml", *words)
+    assert ray.packed == [BASICS | {"helper.py", *files}]
+
+
+@pytest.mark.parametrize(("edit", "words"), [("voting: {rewards: ['judge:judge']}", []), ("", ["run.plugins=[judge]"])])
+def test_resume_that_adds_code_uploads_it_and_later_submissions_keep_it(
+    ray: FakeRay, edit: str, words: list[str]
+) -> None:
+    write({"judge.py": JUDGE, "helper.py": ""})
+    submit("my.yaml")
+    ray.end("quorum-a-1", "FAILED")
+    write({"my.yaml": CONFIG + edit})
+    assert quorum("resume", "a", *words).exit_code == 0
+    ray.end("quorum-a-2", "FAILED")
+    write({"my.yaml": CONFIG})
+    submit("my.yaml", "--resume")
+    assert ray.packed == [BASICS, *2 * [BASICS | {"judge.py", "helper.py"}]]
 
 
 def test_only_a_path_setting_or_an_option_names_a_folder(ray: FakeRay) -> None:
@@ -92,7 +174,7 @@ def test_upload_of_the_source_tree_has_the_data_that_the_package_reads() -> None
     files = {file for folder in folders for pattern in folders[folder] for file in folder.glob(pattern)}
     unread = {ROOT / "quorum/py.typed", *ROOT.glob("quorum/configs/cluster/*")}
     needed = {file.relative_to(ROOT) for file in files - unread if file.is_file()}
-    assert needed and needed <= select_upload(ROOT).files
+    assert needed and needed <= select_upload(ROOT, named=[WHOLE_PROJECT]).files
 
 
 def test_links_do_not_reveal_hidden_files_or_credentials(ray: FakeRay) -> None:
@@ -100,8 +182,9 @@ def test_links_do_not_reveal_hidden_files_or_credentials(ray: FakeRay) -> None:
     links = {"kube": "../.kube", "config": "../.kube/config", "a.json": "../credentials.json", "shared": "../shared"}
     for name, target in (links | {"broken": "nowhere"}).items():
         Path(name).symlink_to(target)
-    submit("my.yaml")
-    assert ray.packed == [BASICS | {"shared/code.py"}]
+    write({"judge.py": JUDGE})
+    submit("my.yaml", REWARD)
+    assert ray.packed == [BASICS | {"judge.py", "shared/code.py"}]
 
 
 def test_project_inside_a_hidden_folder_is_uploaded(ray: FakeRay) -> None:
@@ -174,6 +257,6 @@ def test_an_ignored_folder_leaves_no_empty_copy(tmp_path_factory: pytest.TempPat
     write({".gitignore": "*.egg-info/", "mine.egg-info/PKG-INFO": "x", "code/deep/a.py": ""})
     Path("outputs").mkdir()
     links = tmp_path_factory.mktemp("links")
-    select_upload(Path()).link_into(links)
+    select_upload(Path(), named=[WHOLE_PROJECT]).link_into(links)
     folders = {str(path.relative_to(links)) for path in links.rglob("*") if path.is_dir()}
     assert folders == {"code", "code/deep", "outputs"}
