@@ -17,6 +17,7 @@ from quorum.host.device_failures import classify
 from quorum.host.machine import memory_bytes
 
 from . import devices
+from .micro_batches import DUMMY_TOKENS
 from .model.layer_memory import count_kept_layers
 
 logger = logging.getLogger(__name__)
@@ -196,10 +197,10 @@ class Recomputation:
     ) -> Any:
         """Run a layer's forward pass, and measure the bytes per token that the layer stores for the backward pass.
 
-        This wrapper removes itself after the first pass that has gradients enabled and more than one token. A rank
-        without work runs on a single dummy token, for which fixed costs would inflate the result.
+        This wrapper removes itself after the first pass that has gradients enabled and real tokens. A rank without
+        work runs on dummy tokens, for which fixed costs would inflate the result.
         """
-        if not torch.is_grad_enabled() or hidden.shape[:-1].numel() == 1:
+        if not torch.is_grad_enabled() or hidden.shape[:-1].numel() <= DUMMY_TOKENS:
             return forward(hidden, *arguments, **options)
         kept: dict[int, int] = {}
 

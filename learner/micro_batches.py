@@ -96,6 +96,8 @@ MicroBatch = tuple[Row, ...]
 
 A micro-batch may be empty. All ranks must run equally many passes, so a rank with too little work gets empty ones.
 """
+DUMMY_TOKENS = 2
+"""The length of the row on which the model runs for an empty micro-batch. One token would need its own compilation."""
 
 
 def with_copies(rows: Iterable[Row]) -> list[Row]:

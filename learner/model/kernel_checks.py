@@ -78,6 +78,8 @@ class ModelCheck:
     def __init__(self, policy: Policy, device: str) -> None:
         """Compute the float32 results and the plain computation's errors. Call this before ZeRO shards `policy`."""
         self._policy, self._device = policy, device
+        self.has_liger = False
+        """Whether the check of Liger found it installed, and able to replace some of the model's layers."""
         exact = self._copy().float()
         exact.autocast = None
         self._expected = self._results(exact, kernels=())
@@ -89,7 +91,7 @@ class ModelCheck:
         """Return the relative error of each result against float32, with the kernel named `kernel` in use."""
         sample, kernels = self._copy(), [kernel]
         if kernel == devices.LIGER:
-            devices.apply_liger(sample.model)
+            self.has_liger = devices.apply_liger(sample.model)
         if kernel == devices.COMPILED_LAYERS:
             compile_layers(sample.model)
             self._warm_up(sample)

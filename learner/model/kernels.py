@@ -86,7 +86,8 @@ def select_kernels(policy: Policy, config: RunConfig, device: str, on_check: Cal
     if allows_compiled_layers(section) and can_compile_layers(policy.model) and passes(COMPILED_LAYERS):
         compile_layers(policy.model)
         used.append(COMPILED_LAYERS)
-    elif section.fused_kernels and passes(LIGER) and devices.apply_liger(policy.model):
+    elif section.fused_kernels and passes(LIGER) and memory.min_over_ranks(int(checks[0].has_liger), device):
+        devices.apply_liger(policy.model)
         used.append(LIGER)
     on_check()
     if section.fused_kernels and enable_fused_head(policy, device, keeps_logit_gradient(section)):
@@ -99,7 +100,7 @@ def _passes(name: str, device: str, check: Callable[[], None]) -> bool:
     """Run a kernel's check and return whether it passed on all ranks. This is a collective call.
 
     If the check fails, the first failing rank logs a warning, and the kernel is not tried on later models. All ranks
-    must make the same choice, because a kernel can change the collective operations of ZeRO-3.
+    must make the same choice, because a kernel can change the order of ZeRO's collective operations.
     """
     if name in devices.disabled_kernels:
         return False

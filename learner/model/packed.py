@@ -21,7 +21,7 @@ from transformers.masking_utils import eager_mask
 from quorum.types import Completion, RolloutGroup, Routes
 
 from ..devices import to_device
-from ..micro_batches import MicroBatch, Row, RowKey, Segment, with_copies
+from ..micro_batches import DUMMY_TOKENS, MicroBatch, Row, RowKey, Segment, with_copies
 from .attention import (
     KINDS,
     PACKED,
@@ -295,7 +295,7 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
     """Pack the prompts and completions of one micro-batch into the arrays for a forward pass.
 
     Args:
-        micro_batch: the completions to pack. An empty micro-batch yields one dummy token and no targets.
+        micro_batch: the completions to pack. An empty micro-batch yields dummy tokens and no targets.
         groups: the rollout groups that contain these completions, keyed by position in the batch.
         row_tokens: upper bound on any rank's token count in this micro-batch.
     """
@@ -328,8 +328,8 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
     return Collated(
         micro_batch=micro_batch,
         row_tokens=row_tokens,
-        input_ids=_join(sequences or [np.zeros(1)], np.int64).reshape(1, -1),
-        lengths=tuple(map(len, sequences)) or (1,),
+        input_ids=_join(sequences or [np.zeros(DUMMY_TOKENS)], np.int64).reshape(1, -1),
+        lengths=tuple(map(len, sequences)) or (DUMMY_TOKENS,),
         positions=_join(positions, np.int64),
         targets=_join(completions, np.int64),
         rows=_join([np.full(len(tokens), i) for i, tokens in enumerate(completions)], np.int64),

@@ -7,6 +7,7 @@ import pytest
 from quorum.errors import LearnerError, LearnerOutOfMemory
 from quorum.learner.devices import configure_allocator, trim_heap_if_short
 from quorum.learner.memory import CpuOffloader, Recomputation, translate_out_of_memory
+from quorum.learner.micro_batches import DUMMY_TOKENS
 from tests.support.families import make_family
 
 torch = pytest.importorskip("torch")
@@ -108,7 +109,7 @@ def test_layers_keep_their_activations_only_where_a_full_micro_batch_fits_too(mo
 
 
 def test_kept_layers_are_chosen_only_after_a_step_with_real_tokens(monkeypatch):
-    """A rank runs on one dummy token if all of its completions are skipped."""
+    """A rank runs on dummy tokens if all of its completions are skipped."""
     model, reduced = make_family("llama", num_hidden_layers=4), []
     model.activation_checkpointing_enable()
     made = Recomputation(model.train(), 64, "cpu")
@@ -120,10 +121,10 @@ def test_kept_layers_are_chosen_only_after_a_step_with_real_tokens(monkeypatch):
         made.tune_kept_layers(largest_of_any_rank)
         return made.num_kept
 
-    assert [step(1, 64), step(1, 64)] == [1, 1]
+    assert [step(DUMMY_TOKENS, 64), step(DUMMY_TOKENS, 64)] == [1, 1]
     assert reduced == [0], "A rank without work must still join the other ranks' collective call."
     model(input_ids=torch.zeros(1, 64, dtype=torch.long))
-    assert [step(1, 0), step(64, 64)] == [1, 4]
+    assert [step(DUMMY_TOKENS, 0), step(64, 64)] == [1, 4]
 
 
 def test_layers_that_save_more_than_the_last_one_take_more_of_the_spare_memory(monkeypatch):

@@ -15,6 +15,7 @@ from torch.nn.attention.varlen import varlen_attn  # noqa: E402
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.fixed_text import _sent_weights  # noqa: E402
+from quorum.learner.micro_batches import DUMMY_TOKENS  # noqa: E402
 from quorum.learner.model import attention, compiled, kernels  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
@@ -78,7 +79,7 @@ def test_training_compiles_nothing_after_the_check_and_gives_the_plain_gradient(
     policy = prepared(f"learner.lora.rank={lora_rank}")
     plain = prepared(f"learner.lora.rank={lora_rank}", "learner.gradient_checkpointing=true")
     num_checked = len(graphs)
-    for row in [((5, 3),), ((16,),), ((1,),), ((4, 9, 2), (-1, 0, 0))]:
+    for row in [((5, 3),), ((16,),), ((DUMMY_TOKENS,),), ((4, 9, 2), (-1, 0, 0))]:
         torch.testing.assert_close(gradient(policy, *row), gradient(plain, *row))
     with torch.no_grad():
         policy(*BATCH)
@@ -126,3 +127,28 @@ def test_settings_keep_the_layers_from_being_compiled(monkeypatch, override):
 def test_layers_with_experts_are_not_compiled():
     mixture = Policy(make_family("qwen3_moe"), temperature=1.0)
     assert not compiled.can_compile_layers(mixture.model)
+
+
+def test_layers_that_cannot_share_their_code_are_not_compiled():
+    def policy(**settings):
+        return Policy(tiny_model(transformers.GPT2Config, num_hidden_layers=8, **settings).eval(), temperature=1.0)
+
+    assert compiled.can_compile_layers(policy().model)
+    assert not compiled.can_compile_layers(policy(scale_attn_by_inverse_layer_idx=True).model)
+
+
+@pytest.mark.slow
+def test_no_layer_runs_plain_code_at_the_limit_of_compilations(graphs, monkeypatch):
+    monkeypatch.setattr(torch._dynamo.config, "recompile_limit", 1)
+    monkeypatch.setattr(torch._dynamo.config, "accumulated_recompile_limit", 1)
+    policy = prepared()
+    num_checked = len(graphs)
+    gradient(policy, (1,))  # A single token needs another compilation.
+    assert len(graphs) == num_checked + 1
+
+
+def test_no_rank_uses_liger_if_another_lacks_it(monkeypatch):
+    fast_kernels.install(monkeypatch, {})
+    monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: 0 if value == 1 else value)
+    policy = prepared("learner.gradient_checkpointing=true")
+    assert "forward" not in vars(policy.model.model.norm)
