@@ -206,6 +206,7 @@ PUBLISHED = {
     "qwen3-1.7b": model_sizes(
         2048, 6144, 28, 16, 8, 151936, model_type="qwen3", max_position_embeddings=40960, tie_word_embeddings=True
     ),
+    "qwen3-8b": model_sizes(4096, 12288, 36, 32, 8, 151936, model_type="qwen3", max_position_embeddings=40960),
     "qwen3-14b": model_sizes(5120, 17408, 40, 40, 8, 151936, model_type="qwen3", max_position_embeddings=40960),
 }
 

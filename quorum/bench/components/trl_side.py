@@ -7,13 +7,14 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from quorum.configs.learner_sections import LoraSection
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.orchestration.cluster.diagnostics import usable_cores
@@ -50,6 +51,7 @@ class TrlWork:
     updates: int = 1
     """The number of updates among which a rollout's prompts are divided. TRL calls each of them a step."""
     engine: TrlEngine | None = None
+    lora: LoraSection = field(default_factory=LoraSection)
 
 
 def work_of_run(config: RunConfig, prompts: Sequence[list[int]], engine: TrlEngine, device: str) -> TrlWork:
@@ -66,6 +68,7 @@ def work_of_run(config: RunConfig, prompts: Sequence[list[int]], engine: TrlEngi
         device=device,
         updates=config.learner.updates_per_step,
         engine=engine,
+        lora=config.learner.lora,
     )
 
 
@@ -193,11 +196,21 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
         args=GRPOConfig(**usual | others),
         train_dataset=Dataset.from_list([{"prompt": prompt} for prompt in prompts * (1 if work.data else num_rows)]),
         processing_class=AutoTokenizer.from_pretrained(work.model),
+        peft_config=_peft_config(work.lora),
     )
     if work.given is not None:
         batch = padded_batch(work.given)
         trainer._generate_and_score_completions = lambda inputs: {n: torch.from_numpy(a) for n, a in batch.items()}
     return trainer
+
+
+def _peft_config(lora: LoraSection) -> Any:
+    from peft import LoraConfig
+
+    if not lora.rank:
+        return None
+    targets = list(lora.target_modules) or "all-linear"
+    return LoraConfig(r=lora.rank, lora_alpha=lora.alpha, target_modules=targets, task_type="CAUSAL_LM")
 
 
 def padded_batch(work: SyntheticBatch) -> dict[str, np.ndarray]:

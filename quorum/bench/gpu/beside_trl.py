@@ -26,56 +26,70 @@ from ..harness import BenchProcess, user_hub_mode
 from ..results import Figures
 from .run_figures import GIB, Row, print_step, run_figures
 from .stage import LIMIT_SECONDS, StageJob
-from .trl_steps import serve_trl_steps
-from .workloads import GSM8K_BATCH, TINY, pretrained_inputs, random_overrides, random_workload, timed_run_overrides
+from .trl_steps import TrlRequest, serve_trl_steps
+from .workloads import (
+    FULL_SIZE,
+    GSM8K_BATCH,
+    THINKING,
+    TINY,
+    RandomWorkload,
+    pretrained_inputs,
+    random_overrides,
+    random_workload,
+    timed_run_overrides,
+)
 
 NUM_STEPS = 3
 """One warm-up step and two timed ones."""
-TRL_ENGINE_GIB = 20
-"""The GPU memory of TRL's engine. Its KV cache then holds twice the peak number of tokens of the random workload."""
+TRL_ENGINE_GIB, TRL_THINKING_ENGINE_GIB = 20, 60
+"""The GPU memory of TRL's engine for the 1.5B and the 8B model. Its KV cache holds the workload's peak."""
 TRL_GIB_FOR_16_ROWS = 120
 """The GPU memory from which 16 completions of the maximum length fit in a micro-batch without recomputation."""
 
 
-def quorum_steps(job: StageJob) -> Figures:
-    """Time Quorum alone on the workload of `beside_fastest_trl`."""
-    return _time_quorum(job, random_overrides(random_workload(job), job))
+def quorum_steps(job: StageJob, *, workload: RandomWorkload = FULL_SIZE) -> Figures:
+    """Time Quorum's side of `beside_tuned_trl` alone."""
+    return _time_quorum(job, random_overrides(random_workload(job, workload), job))
 
 
-def beside_fastest_trl(job: StageJob) -> Figures:
-    """Compare with TRL's fastest settings on a model with random weights. Both sides train on every completion."""
+def beside_tuned_trl(job: StageJob, *, workload: RandomWorkload = FULL_SIZE) -> Figures:
+    """Compare with tuned TRL on a model with random weights. Both sides make the same updates on every completion."""
     gpu_bytes = visible_gpus()[0].num_bytes if job.device == "cuda" else None
-    settings = fastest_trl_settings(gpu_bytes)
-    return _compare(job, lambda: random_overrides(random_workload(job), job), settings)
+    settings = tuned_trl_settings(gpu_bytes, is_thinking=workload == THINKING)
+    sized = random_workload(job, workload)
+    return _compare(job, lambda: random_overrides(sized, job), settings, sized.batch.updates)
 
 
-def beside_default_trl(job: StageJob) -> Figures:
-    """Compare the two trainers' defaults on a pretrained model, with the same batch."""
+def beside_default_trl(job: StageJob, *, trl_updates: int) -> Figures:
+    """Compare the two trainers' defaults on a pretrained model, with the same batch. Quorum makes four updates."""
     model, data = pretrained_inputs(job)
     batch = TINY.batch if job.is_tiny else GSM8K_BATCH
     overrides = with_options(None, [*batch.overrides, f"run.dir={job.run_dir}"], model=model, data=data)
-    return _compare(job, lambda: overrides, default_trl_settings())
+    return _compare(job, lambda: overrides, default_trl_settings(), trl_updates)
 
 
-def fastest_trl_settings(gpu_bytes: float | None) -> dict[str, Any]:
-    """Return TRL's fastest options for a GPU of this size, or for a CPU if the size is None.
+def tuned_trl_settings(gpu_bytes: float | None, *, is_thinking: bool = False) -> dict[str, Any]:
+    """Return TRL's tuned options for a GPU of this size, or for a CPU if the size is None.
 
     TRL 1.21 has no padding-free GRPO. It sorts each update's completions by length, and trims the padding.
+    With `is_thinking`, the options suit the 8B model, whose longest completion fits only with recomputation.
     """
     settings = {
         "rows": 8,
-        "activation_checkpointing": False,
+        "activation_checkpointing": is_thinking,
         "vllm_importance_sampling_correction": False,
         "generation_kwargs": {"detokenize": False},
     }
     if gpu_bytes is None:
         return settings
+    short_rows = 16 if gpu_bytes >= TRL_GIB_FOR_16_ROWS * GIB else 8
+    engine_gib = TRL_THINKING_ENGINE_GIB if is_thinking else TRL_ENGINE_GIB
     return settings | {
-        "rows": 16 if gpu_bytes >= TRL_GIB_FOR_16_ROWS * GIB else 8,
+        "rows": 2 if is_thinking else short_rows,
         "bf16": True,
         "model_init_kwargs": {"dtype": "bfloat16"},
         "use_liger_kernel": True,
-        "vllm_gpu_memory_utilization": TRL_ENGINE_GIB * GIB / gpu_bytes,
+        "vllm_gpu_memory_utilization": engine_gib * GIB / gpu_bytes,
     }
 
 
@@ -91,18 +105,21 @@ def default_trl_settings() -> dict[str, Any]:
     }
 
 
-def _compare(job: StageJob, prepare: Callable[[], Sequence[str]], trl_settings: Mapping[str, Any]) -> Figures:
+def _compare(
+    job: StageJob, prepare: Callable[[], Sequence[str]], trl_settings: Mapping[str, Any], trl_updates: int
+) -> Figures:
     """Time Quorum with the overrides that `prepare` returns, and then TRL on the same prompts."""
     environment = _trl_environment(job.device)
+    conditions = {"trl_settings": dict(trl_settings), "trl_updates": trl_updates}
     # TRL's process imports its libraries meanwhile, but loads no model before the request.
     with BenchProcess("TRL", serve_trl_steps, env=environment, log=job.logs / "trl.log") as trl:
         ours = _time_quorum(job, prepare())
         job.save(ours)
-        trl.send_request((job.run_dir, job.device, dict(trl_settings), NUM_STEPS))
+        trl.send_request(TrlRequest(job.run_dir, job.device, dict(trl_settings), trl_updates, NUM_STEPS))
         timed_steps = []
         for step in islice(_receive_steps(trl), 1, None):
             timed_steps.append(step)
-            figures = {**compared_figures(ours, timed_steps), **ours, "trl_settings": dict(trl_settings)}
+            figures = {**compared_figures(ours, timed_steps), **ours, **conditions}
             job.save(figures)
     return figures
 

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from quorum.orchestration.monitoring.metrics import read_metrics
-from quorum.orchestration.planning.shape import model_sizes
 from quorum.orchestration.records.run_dir import read_info
 
 from ...api import train
-from ..models import prepare, small
+from ..models import SHAPES, prepare, small
 from ..results import Figures
 from .faults import settings
 from .run_figures import step_figures
 from .stage import StageJob
 
 NUM_GPUS = 8
-QWEN3_8B = model_sizes(4096, 12288, 36, 32, 8, 151936, model_type="qwen3", max_position_embeddings=40960)
-SHORTENED = {**QWEN3_8B, "num_hidden_layers": 4}
+SHORTENED = {**SHAPES["qwen3-8b"], "num_hidden_layers": 4}
 """The stage's model. With all layers, its checkpoint would take 115 GB and much of the stage's time."""
 OVERRIDES = (
     *settings("cuda", is_tiny=False, is_wide=False),

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from multiprocessing.connection import Connection
+from typing import Any
 
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.rollout.engine import SamplerSettings
@@ -29,6 +30,13 @@ WARM_UP_TOKENS = 8
 FULL_BATCH_DIVISOR = 16
 """The factor by which the limit is lowered, so that most completions run to it and the batch stays nearly full."""
 _ONLY_FOR_TRAINING = ("weight_transfer_config", "worker_extension_cls", "logprobs_mode", "scheduler_cls")
+_STARTS: dict[str, tuple[dict[str, Any], dict[str, str]]] = {
+    "decode_graphs": ({"compilation_config": {"mode": 0, "cudagraph_mode": "FULL_DECODE_ONLY"}}, {}),
+    "breakable_graphs": ({}, {"VLLM_USE_BREAKABLE_CUDAGRAPH": "1"}),
+    "default": ({}, {}),
+}
+"""The engine options and environment variables of each way to start an engine. Only the default compiles the model."""
+_COMPILER_CACHES = ("VLLM_CACHE_ROOT", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR")
 Rollout = Sequence[GroupRequest]
 
 
@@ -61,6 +69,24 @@ def invariant_rate(job: StageJob) -> Figures:
     invariant_settings = replace(settings, is_batch_invariant=job.device == "cuda")
     [invariant] = _rates(job, "invariant", serve_sampler, invariant_settings, rollouts)
     return {"invariant_over_usual": invariant / usual, "tokens_per_second": usual}
+
+
+def engine_start(job: StageJob) -> Figures:
+    """Time a sampler up to its first tokens with cold caches, and then one rollout, for each of `_STARTS`."""
+    work = random_workload(job)
+    settings = _sampler_settings(job, work)
+    rollouts = _rollouts(work, work.batch.max_tokens)
+    figures: dict[str, float] = {}
+    for name, (options, variables) in _STARTS.items():
+        caches = {variable: str(job.root / name / variable) for variable in _COMPILER_CACHES}
+        variant = replace(settings, engine_options=options)
+        began = time.perf_counter()
+        rates = _timed_rollouts(job, name, serve_sampler, variant, rollouts, variables | caches)
+        next(rates)
+        figures[f"{name}_start_seconds"] = time.perf_counter() - began
+        [figures[f"{name}_tokens_per_second"]] = rates
+        job.save(figures)
+    return figures
 
 
 def fp8_cache(job: StageJob) -> Figures:
@@ -102,15 +128,25 @@ def _rates(
     job: StageJob, name: str, serve: Callable[..., None], settings: SamplerSettings, rollouts: Sequence[Rollout]
 ) -> list[float]:
     """Return the tokens per second of each rollout after the warm-up."""
-    environment: dict[str, str] = {}
+    return list(_timed_rollouts(job, name, serve, settings, rollouts, {}))[1:]
+
+
+def _timed_rollouts(
+    job: StageJob,
+    name: str,
+    serve: Callable[..., None],
+    settings: SamplerSettings,
+    rollouts: Sequence[Rollout],
+    variables: Mapping[str, str],
+) -> Iterator[float]:
+    """Start an engine with further environment `variables`, and yield each rollout's tokens per second."""
+    environment = dict(variables)
     set_environment(settings, environment)
-    rates = []
     with BenchProcess(name, serve, settings, rollouts, env=environment, log=job.logs / f"{name}.log") as side:
         for _ in rollouts:
             tokens, seconds = side.wait_for_reply(LIMIT_SECONDS)
             print(f"{name}: {tokens} tokens in {seconds:.3f} s", flush=True)
-            rates.append(tokens / seconds)
-    return rates[1:]
+            yield tokens / seconds
 
 
 def serve_sampler(pipe: Connection, settings: SamplerSettings, rollouts: Sequence[Rollout]) -> None:

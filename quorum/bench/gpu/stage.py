@@ -10,8 +10,8 @@ from typing import Any
 from ..results import Figures
 
 ROOT = Path(__file__).resolve().parents[3]
-LIMIT_SECONDS = 480.0
-"""The time limit of one stage. It is short enough for a job that may last only ten minutes."""
+LIMIT_SECONDS = 3600.0
+"""The time limit of one stage. It only detects a hang, so it allows for cold caches and slow hosts."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,9 @@ from typing import Any
 
 from ..harness import folder
 from ..results import Figures
-from .beside_trl import beside_default_trl, beside_fastest_trl, quorum_steps
+from .beside_trl import beside_default_trl, beside_tuned_trl, quorum_steps
 from .eight_gpus import NUM_GPUS, train_on_eight_gpus
-from .engine_rates import engine_rate, fp8_cache, invariant_rate
+from .engine_rates import engine_rate, engine_start, fp8_cache, invariant_rate
 from .faults import recover_large_model, recover_toy_model
 from .first_run import first_run
 from .kernels import compare_kernels
@@ -25,6 +25,7 @@ from .random_start import sync_to_random_sampler
 from .runs import gpu_tests, run_of_demo
 from .stage import Stage, StageJob, StageOptions
 from .transfer import transfer
+from .workloads import ONE_UPDATE, THINKING
 
 COPY_SECONDS = 20.0
 
@@ -89,12 +90,19 @@ STAGES = {
         is_default=True,
     ),
     "beside-trl": Stage(
-        "speedup over TRL's fastest settings, for whole steps of Qwen2.5-1.5B on 64 x 16 completions",
-        beside_fastest_trl,
+        "speedup over tuned TRL, for whole steps of Qwen2.5-1.5B on 64 x 16 completions with four updates",
+        beside_tuned_trl,
         (*_BEATS_TRL, _TRAINS_ON_ALL, *_HAS_NO_FALLBACK),
-        usual_seconds=300.0,
+        usual_seconds=500.0,
         min_gpu_gib=70,
         is_default=True,
+    ),
+    "beside-trl-one-update": Stage(
+        "beside-trl with one update per rollout, for which TRL needs no pass for old log-probabilities",
+        partial(beside_tuned_trl, workload=ONE_UPDATE),
+        (*_BEATS_TRL, _TRAINS_ON_ALL, *_HAS_NO_FALLBACK),
+        usual_seconds=500.0,
+        min_gpu_gib=70,
     ),
     "steps": Stage(
         "Quorum's side of beside-trl",
@@ -105,9 +113,37 @@ STAGES = {
     ),
     "gsm8k-beside-trl": Stage(
         "speedup over TRL for whole steps of granite-4.0-350m on GSM8K, with each trainer's defaults",
-        beside_default_trl,
+        partial(beside_default_trl, trl_updates=1),
         (*_BEATS_TRL, *_HAS_NO_FALLBACK),
+        usual_seconds=400.0,
         reads_inputs=True,
+    ),
+    "gsm8k-beside-trl-four-updates": Stage(
+        "gsm8k-beside-trl with four updates per rollout in TRL too",
+        partial(beside_default_trl, trl_updates=4),
+        (*_BEATS_TRL, *_HAS_NO_FALLBACK),
+        usual_seconds=400.0,
+        reads_inputs=True,
+    ),
+    "8b-beside-trl": Stage(
+        "speedup over tuned TRL, for whole steps of Qwen3-8B with LoRA on 8 x 16 long completions",
+        partial(beside_tuned_trl, workload=THINKING),
+        (*_BEATS_TRL, _TRAINS_ON_ALL, *_HAS_NO_FALLBACK),
+        usual_seconds=2400.0,
+        min_gpu_gib=120,
+    ),
+    "8b-steps": Stage(
+        "Quorum's side of 8b-beside-trl",
+        partial(quorum_steps, workload=THINKING),
+        (_TRAINS_ON_ALL, *_HAS_NO_FALLBACK),
+        usual_seconds=900.0,
+        min_gpu_gib=70,
+    ),
+    "engine-start": Stage(
+        "a sampler's start with cold caches and its throughput, with and without vLLM's compilation",
+        engine_start,
+        usual_seconds=400.0,
+        min_gpu_gib=70,
     ),
     "eight-gpus": Stage(
         "the layout that auto chooses for eight GPUs: one sampler on all of them, colocated with eight ZeRO-2 ranks",

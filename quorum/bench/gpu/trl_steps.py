@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorum.orchestration.records.run_config import stored_config
 
@@ -17,25 +18,35 @@ from ..harness import next_request
 from .run_figures import GIB
 
 
+class TrlRequest(NamedTuple):
+    """The steps that TRL is to time."""
+
+    run_dir: Path
+    """The Quorum run whose model, prompts and batch TRL uses."""
+    device: str
+    settings: Mapping[str, Any]
+    updates: int
+    """The number of updates per rollout."""
+    num_steps: int
+
+
 def serve_trl_steps(pipe: Connection) -> None:
-    """Import TRL, wait for the arguments of `time_trl_steps`, and send each step's measurements through `pipe`."""
+    """Import TRL, wait for a `TrlRequest`, and send each step's measurements through `pipe`."""
     from trl import GRPOTrainer  # noqa: F401
 
-    run_dir, device, settings, num_steps = next_request(pipe)
-    time_trl_steps(run_dir, device, settings, num_steps, pipe.send)
+    time_trl_steps(next_request(pipe), pipe.send)
 
 
-def time_trl_steps(
-    run_dir: Path, device: str, settings: Mapping[str, Any], num_steps: int, report: Callable[[dict[str, float]], None]
-) -> None:
-    """Train with the model, prompts and batch of the run in `run_dir`. A step is one rollout with all its updates."""
+def time_trl_steps(request: TrlRequest, report: Callable[[dict[str, float]], None]) -> None:
+    """Train as `request` says, and report each step. A step is one rollout with all its updates."""
+    run_dir, device, settings, updates, num_steps = request
     config = stored_config(run_dir)
     order = load_prompt_order(config)
     num_prompts = num_steps * config.rollout.prompts_per_step
     prompts = [order.prompt_at(index).token_ids.tolist() for index in range(num_prompts)]
     engine = TrlEngine(config, device)
     engine.install()
-    work = work_of_run(config, prompts, engine, device)
+    work = replace(work_of_run(config, prompts, engine, device), updates=updates)
     trainer = make_trainer(work, settings, max_steps=num_steps * work.updates)
     trainer.add_callback(_step_timer(trainer, engine, work.updates, report))
     trainer.train()
@@ -49,6 +60,7 @@ def _step_timer(trainer: Any, engine: TrlEngine, updates: int, report: Callable[
     """
     import torch
     from transformers import TrainerCallback
+    from transformers.utils.import_utils import is_env_variable_true
 
     generate, on_gpu = trainer._generate, trainer.args.device.type == "cuda"
 
@@ -78,6 +90,7 @@ def _step_timer(trainer: Any, engine: TrlEngine, updates: int, report: Callable[
                 "learn_seconds": seconds - self.generating_seconds,
                 "tokens": sum(self.lengths),
                 "completion_tokens_mean": sum(self.lengths) / len(self.lengths),
+                "allows_hub_kernels": is_env_variable_true("USE_HUB_KERNELS", default="YES"),
             }
             report(measured | ({"peak_gib": torch.cuda.max_memory_allocated() / GIB} if on_gpu else {}))
             self.began = now()

@@ -7,7 +7,7 @@ import os
 import random
 import string
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -61,17 +61,25 @@ class RandomWorkload:
     """The lengths of the prompts."""
     mean_tokens: int | None
     """The mean length of a completion if there were no limit. With None, completions run to the limit."""
+    lora_rank: int = 0
 
 
 FULL_SIZE = RandomWorkload("qwen2.5-1.5b", Batch(64, 16, 2048, 4), range(112, 129), 500)
 """The workload of the speed stages. TRL pads prompts to multiples of 128 tokens, which these lengths nearly fill."""
+ONE_UPDATE = replace(FULL_SIZE, batch=replace(FULL_SIZE.batch, updates=1))
 LONG = RandomWorkload("qwen3-1.7b", Batch(3, 16, 8000, 1), range(112, 129), None)
+THINKING = RandomWorkload("qwen3-8b", Batch(8, 16, 16384, 1), range(112, 129), 4000, lora_rank=16)
+"""The workload of a reasoning model that is trained with LoRA."""
 TINY = RandomWorkload("tiny", Batch(8, 4, 32, 4), range(12, 17), 8)
 GSM8K_BATCH = Batch(64, 16, 512, 4)
 
 
-def random_workload(job: StageJob) -> RandomWorkload:
-    return TINY if job.is_tiny else FULL_SIZE
+def random_workload(job: StageJob, full_size: RandomWorkload = FULL_SIZE) -> RandomWorkload:
+    """Return `full_size`, or with `--tiny` a small workload with the same updates and adapters."""
+    if not job.is_tiny:
+        return full_size
+    batch = replace(TINY.batch, updates=full_size.batch.updates)
+    return replace(TINY, batch=batch, lora_rank=full_size.lora_rank)
 
 
 def pretrained_inputs(job: StageJob) -> tuple[str, str]:
@@ -107,6 +115,7 @@ def random_overrides(work: RandomWorkload, job: StageJob) -> list[str]:
         f"model.path={cached_model(work, job.device)}",
         f"data.train.0.path={prompts}",
         *work.batch.overrides,
+        f"learner.lora.rank={work.lora_rank}",
         # A random model never repeats an answer, so the first one has to win.
         *("voting.extractor=last_number", "voting.elect.tie=first", "voting.truncated=vote"),
         "learner.skip.enabled=false",
@@ -171,24 +180,25 @@ def _probe_tokens(directory: Path, work: RandomWorkload) -> Any:
 
 
 def _set_end_chance(model: Any, probe: Any, work: RandomWorkload) -> None:
-    """Change a model with tied embeddings, so that it ends with the same chance after every token.
+    """Change a model, so that it ends with the same chance after every token.
 
     No layer writes to the first channel of the residual stream, which therefore keeps the embeddings' constant. The
-    final norm's first weight then shifts the logits of all tokens except the end token, whose embedding is zero.
+    final norm's first weight then shifts the logits of all tokens except the end token, whose output weights are zero.
     """
     import torch
 
     assert work.mean_tokens is not None
-    embeddings = model.get_input_embeddings().weight
-    embeddings[:, 0] = CONSTANT
-    embeddings[END_TOKEN] = 0
+    model.get_input_embeddings().weight[:, 0] = CONSTANT
+    head = model.get_output_embeddings().weight
+    head[:, 0] = CONSTANT
+    head[END_TOKEN] = 0
     for layer in model.model.layers:
         layer.self_attn.o_proj.weight[0] = 0
         layer.mlp.down_proj.weight[0] = 0
         for norm in (layer.input_layernorm, layer.post_attention_layernorm):
             norm.weight[0] = 0  # The constant would otherwise drown the tokens' differences.
     states = model.model(probe).last_hidden_state[:, work.prompt_tokens.start :]
-    other_tokens = embeddings[torch.arange(len(embeddings), device=probe.device) != END_TOKEN, 1:]
+    other_tokens = head[torch.arange(len(head), device=probe.device) != END_TOKEN, 1:]
     unshifted = torch.stack([(sequence[:, 1:] @ other_tokens.T).float().logsumexp(-1) for sequence in states])
     shift_per_weight = CONSTANT * states[..., 0].float()
     low, high = -MAX_END_WEIGHT, MAX_END_WEIGHT

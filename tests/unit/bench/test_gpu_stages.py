@@ -136,9 +136,9 @@ def test_memory_figures_are_peaks_and_omit_what_was_not_measured() -> None:
 @pytest.mark.filterwarnings("ignore")
 def test_trl_accepts_its_gpu_settings_and_its_listed_defaults_are_current(tmp_path: Path) -> None:
     trl = pytest.importorskip("trl")
-    fastest = beside_trl.fastest_trl_settings(H200.num_bytes)
-    assert fastest.pop("rows") == 16 and beside_trl.fastest_trl_settings(80 * 2**30)["rows"] == 8
-    assert not trl.GRPOConfig(str(tmp_path), use_cpu=True, **fastest).gradient_checkpointing
+    tuned = beside_trl.tuned_trl_settings(H200.num_bytes)
+    assert tuned.pop("rows") == 16 and beside_trl.tuned_trl_settings(80 * 2**30)["rows"] == 8
+    assert not trl.GRPOConfig(str(tmp_path), use_cpu=True, **tuned).gradient_checkpointing
     defaults, listed = trl.GRPOConfig(str(tmp_path), use_cpu=True), beside_trl.default_trl_settings()
     listed["per_device_train_batch_size"] = listed.pop("rows")
     del listed["model_init_kwargs"]  # TRL applies this default when it loads the model.
