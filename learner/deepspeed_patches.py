@@ -1,19 +1,64 @@
-"""Shortens ZeRO-2's gradient path on a single rank, which has nothing to reduce.
+"""Every replacement of DeepSpeed's own functions and state. They hold only for the version that Quorum requires.
 
-DeepSpeed would copy each gradient into a bucket, convert it to float32 and then add it to its sum. Before a step, it
-would test each parameter's sum for non-finite values with several kernels.
+The first three keep DeepSpeed from compiling, hanging or forking, and change no computation. The shortcuts after them
+save time or memory, and safe mode uses none of them.
 """
 
 from __future__ import annotations
 
+import collections
+import functools
+from concurrent.futures import ProcessPoolExecutor
+from datetime import timedelta
+from multiprocessing import get_context
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 
+def disable_compiled_operations() -> None:
+    """Keep DeepSpeed from compiling a shared-memory collective for its first Gloo group, which needs a compiler."""
+    import deepspeed
+
+    deepspeed.ops.__compatible_ops__ = collections.defaultdict(bool)
+
+
+def limit_collectives(timeout: timedelta) -> None:
+    """Create the clone of the default group over which ZeRO communicates. DeepSpeed would use torch's timeout."""
+    import deepspeed
+
+    deepspeed.utils.groups._WORLD_GROUP = dist.new_group(timeout=timeout)
+
+
+def prepare_converter() -> None:
+    """Keep the converter of checkpoints from compiling its I/O operator, and from forking a process with threads."""
+    from deepspeed.checkpoint import aio_io, ds_to_universal
+
+    aio_io.available = lambda: False
+    ds_to_universal.ProcessPoolExecutor = functools.partial(ProcessPoolExecutor, mp_context=get_context("spawn"))
+
+
+# ---- Shortcuts
+
+
+def share_masters(optimizer: Any) -> None:
+    """Make the master weights of ZeRO-1 or ZeRO-2 share storage with the model's float32 weights, as ZeRO-3 does."""
+    pairs = zip(optimizer.single_partition_of_fp32_groups, optimizer.parallel_partitioned_bit16_groups, strict=True)
+    for master, shares in pairs:
+        master.data = shares[dist.get_rank()].detach()
+    optimizer._link_all_hp_params()
+
+
 def accumulate_directly(optimizer: Any) -> None:
-    """Make a ZeRO-2 optimizer add each bfloat16 gradient straight to its float32 sum, and test all sums together."""
+    """Make a single rank's ZeRO-2 optimizer add each bfloat16 gradient straight to its float32 sum.
+
+    DeepSpeed would copy each gradient into a bucket and convert it first. Before a step, it would also test each
+    parameter's sum for non-finite values with several kernels.
+    """
+    if not optimizer._use_compact_grad_partition_buffer(0):
+        return  # The optimizer would never read these sums.
     starts = optimizer.grad_partition_insertion_offset[0][0]
 
     def sums() -> Tensor:

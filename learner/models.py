@@ -346,7 +346,8 @@ def build_models(
     load = functools.partial(_load_model, config, device, extra_layer_bytes, on_progress)
     dtype = weights_dtype(section)
     policy = load(None, dtype, is_trained=True, has_adapters=True)
-    engine = ZeroEngine(policy, section, device)
+    is_safe = "learner" in config.safe_parts
+    engine = ZeroEngine(policy, section, device, is_safe=is_safe)
     if config.dithers_masters:
         engine.dither(config.run.seed)
     average, reference, critic_engine, critic, frozen = None, None, None, None, None
@@ -366,7 +367,7 @@ def build_models(
     if ALGORITHMS[section.algorithm.name].target.needs_critic:
         report("critic")
         body = load(section.critic.model, dtype, is_trained=True)
-        critic_engine = ZeroEngine(ValueModel(body), section, device)
+        critic_engine = ZeroEngine(ValueModel(body), section, device, is_safe=is_safe)
         critic = Forward(critic_engine, body, engine.device)
     routing = Routing.of(policy.model)
     forward = Forward(engine, policy, engine.device, routing)

@@ -72,6 +72,8 @@ class RankSettings:
 
     Without the limit, torch's cache of freed memory could grow into the memory that the engine needs later.
     """
+    checks_gradient: bool = True
+    """Whether the rank checks its gradient at its start. A rank that will never train need not."""
 
     @property
     def world_size(self) -> int:
@@ -210,7 +212,7 @@ class Rank:
 
     @gc_paused()
     def start(self, host: str, port: int) -> tuple[dict[str, float], bool]:
-        """Join the process group, load the model and wrap it in ZeRO. This is a collective call.
+        """Join the process group, load the model, wrap it in ZeRO and check its gradient. This is a collective call.
 
         Returns:
             A pair. The first item maps each startup phase, in order, to its duration in seconds. The second item says
@@ -259,7 +261,8 @@ class Rank:
     def _build(self, report: Callable[[str], None]) -> None:
         from quorum.configs.load import import_plugins
 
-        from .memory import Recomputation
+        from .gradient_check import check_gradient
+        from .memory import Recomputation, translate_out_of_memory
         from .models import build_models
         from .update import Updater
 
@@ -269,6 +272,10 @@ class Rank:
             config, device, keeps_average=self.settings.keeps_average, report=report, on_progress=self._report
         )
         self._model, self._engine = self._models.model, self._models.engine
+        if self.settings.checks_gradient:
+            report("checking the gradient")
+            with translate_out_of_memory(self.settings.rank, "the gradient check"):
+                check_gradient(self._models)
         if config.learner.gradient_checkpointing is True:
             longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
             most_tokens = max(longest, micro_batch_tokens(config.learner, device))

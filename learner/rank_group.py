@@ -111,6 +111,7 @@ class LearnerRanks:
         actor_options: Sequence[Mapping[str, Any]] | None = None,
         namespace: str | None = None,
         keeps_average: bool = False,
+        checks_gradient: bool = True,
         wait_for_devices: Callable[[], None] = lambda: None,
     ) -> LearnerRanks:
         """Schedule all ranks and start them in parallel. `deadlines.start_seconds` counts from their last progress.
@@ -122,6 +123,7 @@ class LearnerRanks:
             actor_options: Ray resources and placement for each rank. None requests `cpus_per_rank` CPUs for each.
             namespace: the Ray namespace in which ranks are named "learner-rank-N". None leaves them unnamed.
             keeps_average: whether to keep a moving average of the policy that can be sent to samplers.
+            checks_gradient: see `RankSettings.checks_gradient`.
             wait_for_devices: returns once the ranks may use their devices. Until then, they only import libraries.
                 The wait does not count towards the timeout.
 
@@ -137,7 +139,7 @@ class LearnerRanks:
         actors = []
         for rank, given in enumerate(options):
             names = {"name": f"learner-rank-{rank}", "namespace": namespace} if namespace else {}
-            settings = RankSettings(config, rank, device, keeps_average, gpu_share)
+            settings = RankSettings(config, rank, device, keeps_average, gpu_share, checks_gradient)
             actors.append(actor_class.options(**names, **given).remote(settings))
         group = cls(config, actors, device)
         try:

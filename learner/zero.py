@@ -1,4 +1,4 @@
-"""A small interface to DeepSpeed ZeRO. No other module imports deepspeed.
+"""A small interface to DeepSpeed ZeRO. Only `deepspeed_patches.py` imports deepspeed too.
 
 The interface guarantees that DeepSpeed compiles no code at run time, that every collective has a timeout, and that a
 non-finite gradient never reaches the optimizer. Gradients are summed over all ranks and micro-batches, not averaged, so
@@ -7,9 +7,7 @@ they do not depend on how the tokens are split.
 
 from __future__ import annotations
 
-import collections
 import contextlib
-import functools
 import io
 import logging
 import math
@@ -30,12 +28,12 @@ from quorum.configs.sections import merged
 from quorum.errors import DataError, LearnerError, NonFiniteLoss
 from quorum.sync.dither import dither_key, dithered
 
+from . import deepspeed_patches
 from .batching import MAX_COALESCED_BYTES, bucket_elements
 from .checkpoint_writer import CheckpointWriter
 from .devices import DEVICES
 from .memory import min_over_ranks, storage_of
 from .model.deferred import fill, is_deferred
-from .single_rank import accumulate_directly
 
 
 def weights_dtype(section: LearnerSection) -> torch.dtype:
@@ -113,15 +111,11 @@ SAMPLED_MASTERS = 1 << 18
 
 
 def prepare_deepspeed(device: str) -> None:
-    """Import DeepSpeed for a device and disable all of its just-in-time compiled operations.
-
-    Otherwise, DeepSpeed would compile a shared-memory collective operation when it creates its first Gloo process
-    group. That compilation is slow and needs a compiler.
-    """
+    """Import DeepSpeed for a device and disable all of its just-in-time compiled operations."""
     os.environ.setdefault("DS_ACCELERATOR", device)
     import deepspeed
 
-    deepspeed.ops.__compatible_ops__ = collections.defaultdict(bool)
+    deepspeed_patches.disable_compiled_operations()
     deepspeed.utils.logger.setLevel(logging.ERROR)
 
 
@@ -133,8 +127,7 @@ def start_process_group(store: dist.Store, rank: int, world_size: int, device: s
     backend = DEVICES[device].backend
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout)
     deepspeed.init_distributed(dist_backend=backend, timeout=timeout, verbose=False)
-    # ZeRO communicates over this clone of the default group. DeepSpeed would create it with PyTorch's default timeout.
-    deepspeed.utils.groups._WORLD_GROUP = dist.new_group(timeout=timeout)
+    deepspeed_patches.limit_collectives(timeout)
 
 
 def _check_zero_options(options: dict[str, Any], section: LearnerSection) -> None:
@@ -220,7 +213,8 @@ def _place_experts(module: nn.Module, device: str) -> None:
 class ZeroEngine:
     """Trains one module under ZeRO: forward pass, gradient accumulation, optimizer step and checkpoints."""
 
-    def __init__(self, module: nn.Module, section: LearnerSection, device: str) -> None:
+    def __init__(self, module: nn.Module, section: LearnerSection, device: str, *, is_safe: bool = False) -> None:
+        """Wrap `module`. With `is_safe`, DeepSpeed runs without the shortcuts of `deepspeed_patches.py`."""
         import deepspeed
 
         self.section = section
@@ -238,20 +232,13 @@ class ZeroEngine:
         self._engine, *_ = deepspeed.initialize(model=module, model_parameters=trained, config=config)
         gradient_bytes = 4 * sum(sizes)
         is_float32 = weights_dtype(section) == torch.float32
-        if is_float32 and section.stage in (1, 2) and section.offload == "none":
-            self._drop_masters()
-        if section.skips_reduction:
-            accumulate_directly(self._engine.optimizer)
+        if is_float32 and section.stage in (1, 2) and section.offload == "none" and not is_safe:
+            deepspeed_patches.share_masters(self._engine.optimizer)
+        if section.skips_reduction and not is_safe:
+            deepspeed_patches.accumulate_directly(self._engine.optimizer)
         # With one rank and ZeRO off, DeepSpeed's gradient reduction would only copy every gradient needlessly.
         self._skips_reduction = section.stage == 0 and self.world_size == 1
         self._coalesces = section.stage == 2 and is_float32 and gradient_bytes <= MAX_COALESCED_BYTES
-
-    def _drop_masters(self) -> None:
-        """Save memory by making the master weights share storage with the model's float32 weights, as ZeRO-3 does."""
-        optimizer = self._engine.optimizer
-        for master, shares in zip(self._masters(), optimizer.parallel_partitioned_bit16_groups, strict=True):
-            master.data = shares[dist.get_rank()].detach()
-        optimizer._link_all_hp_params()
 
     def _masters(self) -> list[Tensor]:
         """Return the float32 master weights that Adam updates on this rank. Without ZeRO, these are the parameters."""
@@ -342,7 +329,7 @@ class ZeroEngine:
                 self._engine.zero_grad()
                 raise NonFiniteLoss(f"the gradient's norm is {norm}; {STEP_SKIPPED_HINT}")
             if norm > self.section.max_grad_norm:
-                torch._foreach_mul_(self._gradients(), self.section.max_grad_norm / (norm + 1e-6))
+                torch._foreach_mul_(self._unsharded_gradients(), self.section.max_grad_norm / (norm + 1e-6))
         for group in self._engine.optimizer.param_groups:
             group["lr"] = learning_rate
         self._engine.set_gradient_accumulation_boundary(True)
@@ -353,6 +340,15 @@ class ZeroEngine:
             raise NonFiniteLoss(f"the gradient is not finite; {STEP_SKIPPED_HINT}")
         return float(self._engine.get_global_grad_norm())
 
+    def gradients(self) -> Iterator[Tensor]:
+        """Yield each trained parameter's whole accumulated gradient. This is a collective call."""
+        from deepspeed.utils import safe_get_full_grad
+
+        torch.get_device_module(self.device).synchronize()  # An offloaded gradient may still be on its way to the host.
+        for parameter in self.trained().values():
+            gradient = safe_get_full_grad(parameter)
+            yield torch.zeros_like(parameter) if gradient is None else gradient
+
     def has_finite_gradient(self) -> bool:
         """Return whether the accumulated gradient is finite on all ranks. This is a collective call."""
         if self.section.stage == 0:
@@ -361,9 +357,9 @@ class ZeroEngine:
 
     def _unsharded_norm(self) -> float:
         """Return the gradient norm at stage 0, where every rank has the full gradient."""
-        return float(torch.nn.utils.get_total_norm(self._gradients()))
+        return float(torch.nn.utils.get_total_norm(self._unsharded_gradients()))
 
-    def _gradients(self) -> list[Tensor]:
+    def _unsharded_gradients(self) -> list[Tensor]:
         return [p.grad for p in self._engine.module.parameters() if p.grad is not None]
 
     def discard(self) -> None:
@@ -615,14 +611,10 @@ def to_universal(directory: Path, into: Path) -> None:
     The files are written to `into`/zero/PARAMETER/STATE.pt. Call this on one rank only.
     """
     import argparse
-    from concurrent.futures import ProcessPoolExecutor
-    from multiprocessing import get_context
 
-    from deepspeed.checkpoint import aio_io, ds_to_universal
+    from deepspeed.checkpoint import ds_to_universal
 
-    aio_io.available = lambda: False  # DeepSpeed would compile its operator for asynchronous I/O.
-    # DeepSpeed would fork its workers, which is unsafe because this process has threads and may use CUDA.
-    ds_to_universal.ProcessPoolExecutor = functools.partial(ProcessPoolExecutor, mp_context=get_context("spawn"))
+    deepspeed_patches.prepare_converter()
     num_bytes = sum(path.stat().st_size for path in (directory / CHECKPOINT_TAG).iterdir())
     num_workers = min(MAX_CONVERTERS, os.cpu_count() or 1, 1 + num_bytes // BYTES_PER_CONVERTER)
     options = argparse.Namespace(

@@ -72,6 +72,10 @@ def compile_layers(model: nn.Module) -> None:
         layer.forward = functools.partial(_forward, compiled(layer.forward, dynamic=True))
 
 
+def has_compiled_layers(model: nn.Module) -> bool:
+    return any(getattr(layer.forward, "func", None) is _forward for layer in _layers(model))
+
+
 def _layers(model: Any) -> list[nn.Module]:
     return [layer for layer in model.get_decoder().modules() if isinstance(layer, GradientCheckpointingLayer)]
 

@@ -231,13 +231,14 @@ class RunActors:
 
 @contextmanager
 def reserve_learner_only(
-    config: RunConfig, purpose: str
+    config: RunConfig, purpose: str, *, trains: bool = True
 ) -> Iterator[Callable[[], AbstractContextManager[LearnerRanks]]]:
     """Start Ray and reserve resources for learner ranks, without samplers or voting workers.
 
     Args:
         config: the run's configuration.
         purpose: a word that becomes part of the Ray namespace's name, "quorum-PURPOSE-ID".
+        trains: whether the ranks will make updates, and must therefore check their gradient.
 
     Yields:
         A function whose context manager starts a new learner and stops it on exit. Use one learner at a time.
@@ -257,7 +258,7 @@ def reserve_learner_only(
 
         @contextmanager
         def open_learner() -> Iterator[LearnerRanks]:
-            learner = LearnerRanks.start(config, device=plan.device, actor_options=options)
+            learner = LearnerRanks.start(config, device=plan.device, actor_options=options, checks_gradient=trains)
             try:
                 yield learner
             finally:

@@ -212,7 +212,8 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         with storage_errors(final):
             final.parent.mkdir(parents=True, exist_ok=True)
         config = _fitted_to_machine(config, overrides)
-        with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
+        reservation = reserve_learner_only(config, "export", trains=False)
+        with StopSignals(), reservation as open_learner, open_learner() as learner:
             if not is_base:
                 learner.load(str(checkpoint))
             _write_new_directory(

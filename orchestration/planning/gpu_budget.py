@@ -302,7 +302,7 @@ def _flattening_bytes(config: RunConfig, shape: ModelShape, gpu_bytes: float) ->
 
     ZeRO stages 1 and 2 do this on the host if the GPU has no room for a second copy of these weights.
     """
-    policy = sharded_policy(config.learner, shape)
+    policy = sharded_policy(config, shape)
     both_copies = 2 * policy.weight * policy.trained
     is_on_host = config.learner.stage in (1, 2) and both_copies > HEADROOM * gpu_bytes
     return both_copies if is_on_host and shape.num_in_experts else 0.0

@@ -244,6 +244,8 @@ class Sharded:
     trained: int
     """The number of trainable parameters in the whole model."""
     frozen: int = 0
+    is_safe: bool = False
+    """Whether the learner is in safe mode, where DeepSpeed keeps the buffers that Quorum's shortcuts avoid."""
 
     @property
     def weight(self) -> int:
@@ -278,7 +280,7 @@ class Sharded:
             yield Part("gradients", whole if stage == 0 or self.is_reduced_late else share, phase="update")
         if self.is_reduced_late or offload != "none":
             yield Part("gradients of this rank's share", share, place, "step" if offload == "none" else "always")
-        if stage and (self.weight < FLOAT or offload != "none"):
+        if stage and (self.weight < FLOAT or offload != "none" or (self.is_safe and stage < 3)):
             yield Part("master weights", share, place)
         yield Part("Adam's moments", 2 * share, place)
 
@@ -290,9 +292,11 @@ class Sharded:
             yield Part("gathered ahead", min(PREFETCH_ELEMENTS, there) * self.weight, phase="forward")
 
 
-def sharded_policy(section: LearnerSection, shape: ModelShape) -> Sharded:
-    adapters = shape.adapter_parameters(section.lora) if section.lora.rank else 0
-    return Sharded(section, adapters, shape.num_parameters) if adapters else Sharded(section, shape.num_parameters)
+def sharded_policy(config: RunConfig, shape: ModelShape) -> Sharded:
+    section, is_safe = config.learner, "learner" in config.safe_parts
+    if not section.lora.rank:
+        return Sharded(section, shape.num_parameters, is_safe=is_safe)
+    return Sharded(section, shape.adapter_parameters(section.lora), shape.num_parameters, is_safe)
 
 
 def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: MicroBatchSize | None = None) -> Memory:
@@ -302,7 +306,7 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
     reference model, critic or moving average is assumed to be as large as the policy.
     """
     section = config.learner
-    policy = sharded_policy(section, shape)
+    policy = sharded_policy(config, shape)
     parts = [*policy.state(), *_buckets(policy, shape, on_gpu), *policy.gathered()]
     load = load or largest_micro_batch(config, "cuda" if on_gpu else "cpu")
     has_activations = shape.layer_memory is not None
@@ -389,7 +393,7 @@ def _buckets(policy: Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]
     reduced. These stages free the buffers after each update, and ZeRO-3 keeps its buffer.
     """
     section = policy.section
-    if section.stage == 0 or section.skips_reduction:
+    if section.stage == 0 or (section.skips_reduction and not policy.is_safe):
         return
     count = 2 if on_gpu and section.stage < 3 else 1
     largest = (
@@ -424,7 +428,7 @@ def _other_models(config: RunConfig, policy: Sharded, shape: ModelShape, on_gpu:
         yield Part("reference model", policy.weight * held)
         yield Part("gathered reference", policy.weight * live, phase="passes")
     if needs_critic(section):  # The whole critic is trained. Its activations never coexist with the policy's.
-        critic = Sharded(section, whole)
+        critic = Sharded(section, whole, is_safe=policy.is_safe)
         buffers = (part for part in _buckets(critic, shape, on_gpu) if part.phase == "always")
         for part in (*critic.state(), *buffers, *critic.gathered()):
             yield replace(part, name=f"critic: {part.name}")
@@ -453,4 +457,4 @@ def checkpoint_bytes(config: RunConfig, num_parameters: int, num_trained: int) -
 
 def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:
     """Return the bytes of policy weights and optimizer state that one rank reads when it loads a checkpoint."""
-    return sum(part.num_bytes for part in sharded_policy(config.learner, shape).state() if "gradients" not in part.name)
+    return sum(part.num_bytes for part in sharded_policy(config, shape).state() if "gradients" not in part.name)

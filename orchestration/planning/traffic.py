@@ -29,7 +29,7 @@ def step_traffic(config: RunConfig, shape: ModelShape, micro_batches: int) -> Tr
     section = config.learner
     before = micro_batches * (needs_reference(section.kl) + config.has_policy_pass)
     for_update_kl = section.epochs_per_step * math.ceil(KL_SAMPLE_SHARE * micro_batches)
-    models = [_model_traffic(sharded_policy(section, shape), micro_batches, before + for_update_kl)]
+    models = [_model_traffic(sharded_policy(config, shape), micro_batches, before + for_update_kl)]
     if needs_critic(section):
         models.append(_model_traffic(Sharded(section, shape.num_parameters), micro_batches, micro_batches))
     return Traffic(*(section.updates_per_step * sum(kind) for kind in zip(*models, strict=True)))

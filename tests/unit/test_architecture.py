@@ -104,7 +104,7 @@ def test_only_one_module_of_a_training_run_reads_ground_truth() -> None:
 @pytest.mark.parametrize(
     ("library", "homes"),
     [
-        ("deepspeed", ("learner/zero.py", "quorum/bench/")),
+        ("deepspeed", ("learner/zero.py", "learner/deepspeed_patches.py", "quorum/bench/")),
         ("vllm", ("rollout/", "learner/", "quorum/bench/")),
         ("tests", ()),
         ("pytest", ()),

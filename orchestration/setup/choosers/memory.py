@@ -150,9 +150,9 @@ def _host_for_full_training(draft: Draft, config: RunConfig, limit: MemoryLimit)
 
 def _memory_for_full_training(config: RunConfig, shape: ModelShape) -> str:
     """Describe the memory that all ranks together need to train all weights, without any activations."""
-    sharded = changed(config, {SHARDED.setting: SHARDED.value}).learner
+    sharded = changed(config, {SHARDED.setting: SHARDED.value})
     of_rank = sum(part.num_bytes for part in sharded_policy(sharded, shape).state())
-    total = math.ceil(sharded.num_ranks * of_rank / GB)
+    total = math.ceil(sharded.learner.num_ranks * of_rank / GB)
     return f"at least {total:,} GB for the weights, the gradients and the optimizer state"
 
 

@@ -24,8 +24,8 @@ from tests.support.builders import make_group, make_prompt, make_scored
 from tests.support.families import save_family
 from tests.support.integration.learner_processes import Ranks, make_batch
 
-TOLERANCES = {"float32": 1e-3, "bfloat16": 0.05}
-"""The largest relative error of a parameter's gradient."""
+TOLERANCE, ROUNDING_FACTOR = 1e-3, 2
+"""A parameter's relative error may be `TOLERANCE`, plus this multiple of transformers' worst in the same precision."""
 _LEARNER = (
     # Adam's first moment then equals the latest gradient, and the weights stay as they are.
     *("betas=[0.0,0.9]", "max_grad_norm=1e9", "learning_rate=1e-12", "dither=false", "max_update_kl=null"),
@@ -124,12 +124,13 @@ def make_groups(rng: np.random.Generator, sizes, min_tokens=8):
     return groups
 
 
-def plain_gradient(config, groups) -> dict[str, np.ndarray]:
-    """Return RLOO's gradient in float32, from one sequence at a time."""
+def plain_gradient(config, groups, precision) -> dict[str, np.ndarray]:
+    """Return RLOO's gradient from one sequence at a time."""
     model = AutoModelForCausalLM.from_pretrained(config.model.path, dtype=torch.float32, attn_implementation="eager")
     if config.learner.lora.rank:
         add_adapters(model, config.learner.lora)
         fill_adapters(model)
+    model.to(getattr(torch, precision))
     num_tokens = sum(len(one.token_ids) for scored in groups for one in scored.group.completions)
     for scored in groups:
         prompt = scored.group.prompt_token_ids.tolist()
@@ -137,9 +138,17 @@ def plain_gradient(config, groups) -> dict[str, np.ndarray]:
             baseline = (sum(scored.rewards) - reward) / (len(scored.rewards) - 1)
             tokens = completion.token_ids.tolist()
             logits = model(torch.tensor([prompt + tokens])).logits[0, len(prompt) - 1 : -1]
-            logprob = logits.log_softmax(-1)[range(len(tokens)), tokens].sum()
+            logprob = logits.float().log_softmax(-1)[range(len(tokens)), tokens].sum()
             (-(reward - baseline) * logprob / num_tokens).backward()
-    return {name: one.grad.numpy() for name, one in model.named_parameters() if one.requires_grad}
+    return {name: one.grad.float().numpy() for name, one in model.named_parameters() if one.requires_grad}
+
+
+def worst_error(found, expected) -> tuple[float, str]:
+    """Return the largest relative error of a parameter's gradient, and that parameter's name."""
+    assert found.keys() == expected.keys()
+    errors = {name: np.linalg.norm(found[name] - one) / np.linalg.norm(one) for name, one in expected.items()}
+    assert np.isfinite(list(errors.values())).all()
+    return max((float(error), name) for name, error in errors.items())
 
 
 def assert_plain_gradient(case: Case, folder: Path) -> None:
@@ -152,11 +161,8 @@ def assert_plain_gradient(case: Case, folder: Path) -> None:
         # Each long completion fills a micro-batch, and five of them leave two or three ranks with an empty one.
         for step, groups in enumerate([make_groups(rng, [5], 30), make_groups(rng, rng.integers(2, 6, 3))]):
             ranks.step(make_batch(groups, step))
-            expected = plain_gradient(config, groups)
+            expected = plain_gradient(config, groups, "float32")
+            rounding, _ = worst_error(plain_gradient(config, groups, case.precision), expected)
             for found in ranks.all("moments"):
-                assert found.keys() == expected.keys()
-                errors = {
-                    name: np.linalg.norm(found[name] - one) / np.linalg.norm(one) for name, one in expected.items()
-                }
-                worst = max(errors, key=errors.get)
-                assert errors[worst] <= TOLERANCES[case.precision], f"{worst} in step {step} of {case}"
+                error, name = worst_error(found, expected)
+                assert error <= TOLERANCE + ROUNDING_FACTOR * rounding, f"{name} in step {step} of {case}"

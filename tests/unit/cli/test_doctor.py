@@ -94,9 +94,12 @@ def test_commands_that_start_an_engine_without_a_run_refuse_another_vllm(
     assert "0.32.0 is installed, but Quorum needs vllm 0.36.x; fix: quorum install" in done.output
 
 
-def test_replay_and_export_refuse_an_old_deepspeed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    installed_are(monkeypatch, pins("cpu") | {"vllm": "0.32.0", "deepspeed": "0.19.8"})
-    with pytest.raises(ResourceError, match="command: deepspeed: 0.19.8 .* 0.20.4 or newer; fix: quorum install"):
+@pytest.mark.parametrize("version", ["0.19.8", "0.20.5", "0.21.0"])
+def test_replay_and_export_refuse_another_deepspeed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
+) -> None:
+    installed_are(monkeypatch, pins("cpu") | {"vllm": "0.32.0", "deepspeed": version})
+    with pytest.raises(ResourceError, match=f"command: deepspeed: {version} .* needs 0.20.4; fix: quorum install"):
         with reserve_learner_only(run_config(tmp_path), "replay"):
             pass
 

@@ -1,0 +1,169 @@
+"""Checks at a rank's start that the optimizer gets the sum of all ranks' gradients.
+
+Hooks record each rank's own gradient before DeepSpeed sees it, and a plain all-reduce sums the records. A record is a
+few random projections of a parameter's gradient. A norm would miss a gradient that reaches the wrong parameter, and a
+copy would not fit in memory.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import ExitStack
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from quorum.errors import FailureKind, RankFailure
+
+from .memory import min_over_ranks
+from .model.attention import data_group
+from .model.compiled import has_compiled_layers
+from .model.packed import Collated, collate
+from .model.policy import routed
+from .models import LearnerModels
+from .zero import shape_of
+
+logger = logging.getLogger(__name__)
+
+NUM_TOKENS = 16
+"""The length of each rank's sequence."""
+MAX_TOKEN_ID = 1024
+"""The sequences use only lower token IDs, because higher ones may stand for images."""
+NUM_PROJECTIONS = 16
+ROW_ELEMENTS, CHUNK_ROWS = 4096, 256
+"""A gradient is projected as a matrix with rows of `ROW_ELEMENTS` elements, `CHUNK_ROWS` rows at a time."""
+SUM_TOLERANCE = 0.05
+"""The largest relative error of any parameter's gradient against the ranks' own gradients from the same passes."""
+PLAIN_TOLERANCE, PLAIN_SHARE = 0.5, 0.75
+"""At least `PLAIN_SHARE` of the parameters must be within this relative error of their gradient from plain layers.
+
+Some gradients consist of rounding errors, such as that of the keys' bias. The kernel's own check is more precise.
+"""
+
+
+class Projector:
+    """Computes the same seeded random projections on every rank. Each direction is an outer product of random signs."""
+
+    def __init__(self, max_elements: int, device: torch.device) -> None:
+        generator = torch.Generator().manual_seed(0)
+        max_rows = -(-max_elements // ROW_ELEMENTS)
+        bits = torch.randint(2, (ROW_ELEMENTS + max_rows, NUM_PROJECTIONS), generator=generator)
+        signs = (2.0 * bits - 1).to(device)
+        self._of_columns, self._of_rows = signs.split([ROW_ELEMENTS, max_rows])
+
+    def __call__(self, gradient: Tensor) -> Tensor:
+        """Return the `NUM_PROJECTIONS` float32 projections of `gradient`."""
+        projections = self._of_columns.new_zeros(NUM_PROJECTIONS)
+        chunks = gradient.detach().reshape(-1).split(CHUNK_ROWS * ROW_ELEMENTS)
+        for chunk, row_signs in zip(chunks, self._of_rows.split(CHUNK_ROWS), strict=False):
+            values = chunk.to(projections)
+            if padding := -len(values) % ROW_ELEMENTS:
+                values = nn.functional.pad(values, (0, padding))
+            by_row = values.view(-1, ROW_ELEMENTS) @ self._of_columns
+            projections += (by_row * row_signs[: len(by_row)]).sum(0)
+        return projections
+
+
+class Projections(NamedTuple):
+    """Two views of one update's gradient. Each has the shape [trained parameters, `NUM_PROJECTIONS`]."""
+
+    summed: Tensor
+    """The sum of the ranks' own gradients."""
+    delivered: Tensor
+    """The gradient that the optimizer would apply."""
+
+
+def check_gradient(models: LearnerModels) -> None:
+    """Check the policy's gradient on a small batch, and then discard it. This is a collective call.
+
+    Raises:
+        RankFailure: the gradient is wrong. All ranks raise this together, as a failure that safe mode may avoid.
+    """
+    began = time.monotonic()
+    trained = models.engine.trained()
+    largest = max(int(np.prod(shape_of(one))) for one in trained.values())
+    project = Projector(largest, models.engine.device)
+    summed, delivered = _measure(models, project)
+    if not summed.isfinite().all():  # The first update reports a broken model.
+        return
+    errors = _relative_errors(delivered, summed)
+    worst = int(errors.argmax())
+    found = f"the gradient of {list(trained)[worst]} differs from the sum over the ranks by {errors[worst]:.1%}"
+    _require(float(errors[worst]), SUM_TOLERANCE, found, models)
+    if has_compiled_layers(models.model):
+        with torch.compiler.set_stance("force_eager"):
+            plain = _measure(models, project).summed
+        typical = float(_relative_errors(delivered, plain).quantile(PLAIN_SHARE, interpolation="lower"))
+        against_plain = f"the gradients of compiled and plain layers typically differ by {typical:.1%}"
+        _require(typical, PLAIN_TOLERANCE, against_plain, models)
+        found = f"{found}, and {against_plain}"
+    if dist.get_rank() == 0:
+        logger.info(f"The gradient check passed in {time.monotonic() - began:.2f} s. At most, {found}.")
+
+
+def _measure(models: LearnerModels, project: Projector) -> Projections:
+    """Run the passes of an update without its optimizer step."""
+    engine = models.engine
+    summed = torch.zeros(len(engine.trained()), NUM_PROJECTIONS, device=engine.device)
+    micro_batches = _micro_batches(models)
+    with engine.accumulation():
+        for batch in micro_batches:
+            summed += _backward(models, batch, project, is_last=batch is micro_batches[-1])
+    delivered = torch.stack([project(gradient) for gradient in engine.gradients()])
+    engine.discard()
+    engine.release()
+    dist.all_reduce(summed)
+    return Projections(summed, delivered)
+
+
+def _micro_batches(models: LearnerModels) -> list[Collated]:
+    """Return two micro-batches. Neighboring ranks have their only sequence in different ones."""
+    rank = dist.get_rank(data_group())
+    vocabulary = min(MAX_TOKEN_ID, models.model.config.get_text_config().vocab_size)
+    tokens = np.random.default_rng(rank).integers(vocabulary, size=NUM_TOKENS)
+    positions = np.arange(NUM_TOKENS - 1)
+    own = Collated((), NUM_TOKENS, tokens[None], (NUM_TOKENS,), positions, tokens[1:], np.zeros_like(positions))
+    empty = collate((), {}, NUM_TOKENS)
+    return [empty, own] if rank % 2 else [own, empty]
+
+
+def _backward(models: LearnerModels, batch: Collated, project: Projector, *, is_last: bool) -> Tensor:
+    """Accumulate the gradient of a micro-batch's log-probabilities, and return the projections of this rank's part."""
+    engine = models.engine
+    parameters = engine.trained().values()
+    own = torch.zeros(len(parameters), NUM_PROJECTIONS, device=engine.device)
+    loss = models.policy(batch)[0].sum()
+    loss_factors: list[Tensor] = []  # The engine scales the loss, and that factor is part of what is checked.
+    loss.register_hook(loss_factors.append)
+
+    def record(row: Tensor, gradient: Tensor) -> None:
+        row.add_(project(gradient))
+
+    with ExitStack() as hooks, routed(models.routing, batch, engine.device):
+        for row, parameter in zip(own, parameters, strict=True):
+            hooks.enter_context(parameter.register_hook(partial(record, row)))
+        engine.backward(loss, is_last=is_last)
+    return own / loss_factors[0]
+
+
+def _relative_errors(found: Tensor, expected: Tensor) -> Tensor:
+    """Return each parameter's relative error. It is infinite if `found` is not finite, and 0 if both are zero."""
+    sizes = expected.double().norm(dim=1).clamp_min(torch.finfo(torch.float32).tiny)
+    errors: Tensor = (found - expected).double().norm(dim=1) / sizes
+    return errors.nan_to_num(nan=torch.inf, posinf=torch.inf)
+
+
+def _require(error: float, limit: float, found: str, models: LearnerModels) -> None:
+    """Raise on all ranks if `error` exceeds `limit` on any of them."""
+    if min_over_ranks(int(error <= limit), models.engine.device.type):
+        return
+    raise RankFailure(
+        f"The learner would train on a wrong gradient. On rank {dist.get_rank()}, {found}, and the limit is "
+        f"{limit:.0%}. If this recurs in safe mode, remove the options in learner.deepspeed, and reinstall the pinned "
+        "packages with `quorum install`."
+    ).of_kind(FailureKind.DEVICE)
