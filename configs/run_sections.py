@@ -55,10 +55,10 @@ class RunSection(Section):
     the folder after you edit a tool. Empty disables sharing.
     """
     safe_mode: Literal["auto", "always", "never"] | tuple[SafePart, ...] = "auto"
-    """When to trade speed for robustness. Safe mode has three parts. `learner` uses plain kernels, full activation
-    checkpointing and no overlapped communication. `engine` runs vLLM eagerly. `memory` gives the engine a smaller share
-    of GPU memory. With `auto`, a device failure during the start or the first 5 steps turns on the part that may avoid
-    it. A list, such as `[engine]`, starts with those parts and otherwise acts like `auto`. `always` uses all parts.
+    """When to trade speed for robustness. Safe mode has three parts. `learner` uses plain kernels, plain DeepSpeed and
+    full activation checkpointing. `engine` runs plain vLLM eagerly. `memory` gives the engine a smaller share of GPU
+    memory. With `auto`, a device failure during the start or the first 5 steps turns on the part that may avoid it. A
+    list, such as `[engine]`, starts with those parts and otherwise acts like `auto`. `always` uses all parts.
     """
 
     @property

@@ -1,8 +1,7 @@
 """Translates `run.safe_mode` into the settings that it overrides.
 
-A run stores its configuration without these overrides, so that the user's values apply again after safe mode ends. Two
-more modules read `RunConfig.safe_parts`: `learner/model/kernels.py` selects the kernels, and
-`orchestration/planning/gpu_budget.py` divides the GPU's memory.
+A run stores its configuration without these overrides, so that the user's values apply again after safe mode ends. The
+code that selects kernels, patches a library or divides the GPU's memory reads `RunConfig.safe_parts` itself.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ from .schema import RunConfig
 from .sections import changed, merged
 
 EFFECTS: dict[SafePart, str] = {
-    "learner": "the learner uses plain kernels, full activation checkpointing and no overlapped communication",
-    "engine": "the engines run without compilation or CUDA graphs",
+    "learner": "the learner uses plain kernels, plain DeepSpeed and full activation checkpointing",
+    "engine": "the engines run without compilation, CUDA graphs or multi-step decoding",
     "memory": "the engines take a smaller share of GPU memory",
 }
 """The effect of each part of safe mode, for messages."""

@@ -1,13 +1,13 @@
-"""Every replacement of DeepSpeed's own functions and state. They hold only for the version that Quorum requires.
+"""Replaces functions and state of DeepSpeed. The replacements hold only for the version that Quorum requires.
 
-The first three keep DeepSpeed from compiling, hanging or forking, and change no computation. The shortcuts after them
-save time or memory, and safe mode uses none of them.
+The shortcuts save time or memory, and safe mode uses none of them. The other patches change no computation.
 """
 
 from __future__ import annotations
 
 import collections
 import functools
+from collections.abc import Callable, Iterable
 from concurrent.futures import ProcessPoolExecutor
 from datetime import timedelta
 from multiprocessing import get_context
@@ -38,6 +38,22 @@ def prepare_converter() -> None:
 
     aio_io.available = lambda: False
     ds_to_universal.ProcessPoolExecutor = functools.partial(ProcessPoolExecutor, mp_context=get_context("spawn"))
+
+
+def redirect_writes(engine: Any, save: Callable[..., None]) -> None:
+    """Make a DeepSpeed engine write its checkpoint files with `save`, which takes the arguments of `torch.save`."""
+    engine.checkpoint_engine.save = save
+
+
+def shard_in_turn(module: nn.Module, config: dict[str, Any], prepare: Callable[[nn.Parameter], nn.Parameter]) -> None:
+    """Shard `module` for ZeRO-3, and call `prepare` on each parameter only after the previous one has been sharded."""
+    import deepspeed
+
+    class PreparingInit(deepspeed.zero.Init):
+        def _convert_to_zero_parameters(self, param_list: Iterable[nn.Parameter], **options: Any) -> None:
+            super()._convert_to_zero_parameters(map(prepare, param_list), **options)
+
+    PreparingInit(module=module, config_dict_or_path=config)
 
 
 # ---- Shortcuts

@@ -8,10 +8,10 @@ copy would not fit in memory.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from contextlib import ExitStack
 from functools import partial
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from quorum.errors import FailureKind, RankFailure
 
+from .devices import DEVICES
 from .memory import min_over_ranks
 from .model.attention import data_group
 from .model.compiled import has_compiled_layers
@@ -35,12 +36,12 @@ NUM_TOKENS = 16
 MAX_TOKEN_ID = 1024
 """The sequences use only lower token IDs, because higher ones may stand for images."""
 NUM_PROJECTIONS = 16
-ROW_ELEMENTS, CHUNK_ROWS = 4096, 256
-"""A gradient is projected as a matrix with rows of `ROW_ELEMENTS` elements, `CHUNK_ROWS` rows at a time."""
+ROW_ELEMENTS = 4096
+"""A gradient is projected as a matrix with rows of this length."""
 SUM_TOLERANCE = 0.05
 """The largest relative error of any parameter's gradient against the ranks' own gradients from the same passes."""
 PLAIN_TOLERANCE, PLAIN_SHARE = 0.5, 0.75
-"""At least `PLAIN_SHARE` of the parameters must be within this relative error of their gradient from plain layers.
+"""At least `PLAIN_SHARE` of the nonzero gradients must be within this relative error of those from plain layers.
 
 Some gradients consist of rounding errors, such as that of the keys' bias. The kernel's own check is more precise.
 """
@@ -54,13 +55,14 @@ class Projector:
         max_rows = -(-max_elements // ROW_ELEMENTS)
         bits = torch.randint(2, (ROW_ELEMENTS + max_rows, NUM_PROJECTIONS), generator=generator)
         signs = (2.0 * bits - 1).to(device)
+        self._chunk_rows = DEVICES[device.type].max_scored // ROW_ELEMENTS
         self._of_columns, self._of_rows = signs.split([ROW_ELEMENTS, max_rows])
 
     def __call__(self, gradient: Tensor) -> Tensor:
         """Return the `NUM_PROJECTIONS` float32 projections of `gradient`."""
         projections = self._of_columns.new_zeros(NUM_PROJECTIONS)
-        chunks = gradient.detach().reshape(-1).split(CHUNK_ROWS * ROW_ELEMENTS)
-        for chunk, row_signs in zip(chunks, self._of_rows.split(CHUNK_ROWS), strict=False):
+        chunks = gradient.detach().reshape(-1).split(self._chunk_rows * ROW_ELEMENTS)
+        for chunk, row_signs in zip(chunks, self._of_rows.split(self._chunk_rows), strict=False):
             values = chunk.to(projections)
             if padding := -len(values) % ROW_ELEMENTS:
                 values = nn.functional.pad(values, (0, padding))
@@ -69,56 +71,50 @@ class Projector:
         return projections
 
 
-class Projections(NamedTuple):
-    """Two views of one update's gradient. Each has the shape [trained parameters, `NUM_PROJECTIONS`]."""
-
-    summed: Tensor
-    """The sum of the ranks' own gradients."""
-    delivered: Tensor
-    """The gradient that the optimizer would apply."""
-
-
 def check_gradient(models: LearnerModels) -> None:
     """Check the policy's gradient on a small batch, and then discard it. This is a collective call.
 
     Raises:
         RankFailure: the gradient is wrong. All ranks raise this together, as a failure that safe mode may avoid.
     """
-    began = time.monotonic()
-    trained = models.engine.trained()
-    largest = max(int(np.prod(shape_of(one))) for one in trained.values())
-    project = Projector(largest, models.engine.device)
-    summed, delivered = _measure(models, project)
-    if not summed.isfinite().all():  # The first update reports a broken model.
-        return
-    errors = _relative_errors(delivered, summed)
-    worst = int(errors.argmax())
-    found = f"the gradient of {list(trained)[worst]} differs from the sum over the ranks by {errors[worst]:.1%}"
-    _require(float(errors[worst]), SUM_TOLERANCE, found, models)
-    if has_compiled_layers(models.model):
-        with torch.compiler.set_stance("force_eager"):
-            plain = _measure(models, project).summed
-        typical = float(_relative_errors(delivered, plain).quantile(PLAIN_SHARE, interpolation="lower"))
-        against_plain = f"the gradients of compiled and plain layers typically differ by {typical:.1%}"
-        _require(typical, PLAIN_TOLERANCE, against_plain, models)
-        found = f"{found}, and {against_plain}"
-    if dist.get_rank() == 0:
-        logger.info(f"The gradient check passed in {time.monotonic() - began:.2f} s. At most, {found}.")
-
-
-def _measure(models: LearnerModels, project: Projector) -> Projections:
-    """Run the passes of an update without its optimizer step."""
-    engine = models.engine
-    summed = torch.zeros(len(engine.trained()), NUM_PROJECTIONS, device=engine.device)
-    micro_batches = _micro_batches(models)
-    with engine.accumulation():
-        for batch in micro_batches:
-            summed += _backward(models, batch, project, is_last=batch is micro_batches[-1])
+    began, engine = time.monotonic(), models.engine
+    trained = engine.trained()
+    largest = max(math.prod(shape_of(one)) for one in trained.values())
+    project = Projector(largest, engine.device)
+    summed = plain = _accumulate(models, project)
     delivered = torch.stack([project(gradient) for gradient in engine.gradients()])
     engine.discard()
+    if is_compiled := has_compiled_layers(models.model):
+        with torch.compiler.set_stance("force_eager"):
+            plain = _accumulate(models, project)
+        engine.discard()
     engine.release()
+    if not plain.isfinite().all():
+        logger.warning("The gradient check was skipped, because the model's gradient is not finite.")
+        return
+    errors = _relative_errors(delivered, summed)
+    name = list(trained)[int(errors.argmax())].removeprefix("model.")
+    results = [_require(f"Against the sum over the ranks, the error of {name}", errors.max(), SUM_TOLERANCE)]
+    if is_compiled and plain.any():
+        errors = _relative_errors(delivered, plain)[plain.any(dim=1)]
+        typical = errors.quantile(PLAIN_SHARE, interpolation="lower")
+        results.append(_require("Against plain layers, the typical error", typical, PLAIN_TOLERANCE))
+    if dist.get_rank() == 0:
+        logger.info("The gradient check passed in %.2f s. %s.", time.monotonic() - began, ". ".join(results))
+
+
+def _accumulate(models: LearnerModels, project: Projector) -> Tensor:
+    """Run the passes of an update without its optimizer step.
+
+    Returns:
+        [trained parameters, `NUM_PROJECTIONS`] the projections of the ranks' own gradients, summed over the ranks.
+    """
+    first, last = _micro_batches(models)
+    with models.engine.accumulation():
+        summed = _backward(models, first, project, is_last=False)
+        summed += _backward(models, last, project, is_last=True)
     dist.all_reduce(summed)
-    return Projections(summed, delivered)
+    return summed
 
 
 def _micro_batches(models: LearnerModels) -> list[Collated]:
@@ -141,8 +137,9 @@ def _backward(models: LearnerModels, batch: Collated, project: Projector, *, is_
     loss_factors: list[Tensor] = []  # The engine scales the loss, and that factor is part of what is checked.
     loss.register_hook(loss_factors.append)
 
-    def record(row: Tensor, gradient: Tensor) -> None:
-        row.add_(project(gradient))
+    def record(row: Tensor, gradient: Tensor | None) -> None:
+        if gradient is not None:
+            row.add_(project(gradient))
 
     with ExitStack() as hooks, routed(models.routing, batch, engine.device):
         for row, parameter in zip(own, parameters, strict=True):
@@ -158,12 +155,13 @@ def _relative_errors(found: Tensor, expected: Tensor) -> Tensor:
     return errors.nan_to_num(nan=torch.inf, posinf=torch.inf)
 
 
-def _require(error: float, limit: float, found: str, models: LearnerModels) -> None:
-    """Raise on all ranks if `error` exceeds `limit` on any of them."""
-    if min_over_ranks(int(error <= limit), models.engine.device.type):
-        return
+def _require(subject: str, error: Tensor, limit: float) -> str:
+    """Return a sentence that gives `error`. Raise on all ranks if it exceeds `limit` on any of them."""
+    result = f"{subject} is {float(error):.1%}"
+    if min_over_ranks(int(error <= limit), error.device.type):
+        return result
     raise RankFailure(
-        f"The learner would train on a wrong gradient. On rank {dist.get_rank()}, {found}, and the limit is "
+        f"The learner would train on a wrong gradient. {result} on rank {dist.get_rank()}, and the limit is "
         f"{limit:.0%}. If this recurs in safe mode, remove the options in learner.deepspeed, and reinstall the pinned "
         "packages with `quorum install`."
     ).of_kind(FailureKind.DEVICE)

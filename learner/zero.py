@@ -14,7 +14,7 @@ import math
 import os
 import pickle
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -177,26 +177,17 @@ def _shard_module(module: nn.Module, config: dict[str, Any], device: str) -> Non
 
     `deepspeed.initialize` would first move the whole module to the device, where a large model does not fit.
     """
-    import deepspeed
-
     # On a CPU, DeepSpeed's broadcast would write into the checkpoint's mapped pages, which then stay in private memory.
     needs_copies = device == "cpu" and any(map(is_deferred, module.parameters()))
 
-    def prepared(parameters: Iterable[nn.Parameter]) -> Iterator[nn.Parameter]:
-        for parameter in parameters:
-            fill(parameter)
-            dtype = torch.bfloat16 if config["bf16"]["enabled"] else parameter.dtype
-            parameter.data = parameter.data.to(dtype, copy=needs_copies)
-            yield parameter
-
-    class PreparingInit(deepspeed.zero.Init):
-        """Reads each deferred parameter only after the previous parameter has been sharded."""
-
-        def _convert_to_zero_parameters(self, param_list: Iterable[nn.Parameter], **options: Any) -> None:
-            super()._convert_to_zero_parameters(prepared(param_list), **options)
+    def prepare(parameter: nn.Parameter) -> nn.Parameter:
+        fill(parameter)
+        dtype = torch.bfloat16 if config["bf16"]["enabled"] else parameter.dtype
+        parameter.data = parameter.data.to(dtype, copy=needs_copies)
+        return parameter
 
     _gather_whole_layers(module)
-    PreparingInit(module=module, config_dict_or_path=config)
+    deepspeed_patches.shard_in_turn(module, config, prepare)
     assert not any(map(is_deferred, module.parameters())), "DeepSpeed sharded experts that had not been read."
     for buffer in module.buffers():
         buffer.data = buffer.data.to(device)
@@ -456,7 +447,7 @@ class ZeroEngine:
             for name in omitted:  # DeepSpeed alone would keep a tied weight under its second name.
                 weights.pop(name, None)
 
-        self._engine.checkpoint_engine.save = writer.save
+        deepspeed_patches.redirect_writes(self._engine, writer.save)
         with self._engine.module.register_state_dict_post_hook(omit), self._separate_masters():
             self._engine.save_checkpoint(
                 str(directory), tag=CHECKPOINT_TAG, client_state=state, exclude_frozen_parameters=omits_frozen

@@ -97,6 +97,8 @@ class SamplerSettings:
     The driver reads that variable from its own environment and passes it here, because actors on an existing Ray
     cluster do not inherit the driver's environment.
     """
+    is_safe: bool = False
+    """Whether the engine is in safe mode, where vLLM runs without the patches that only save time."""
     tools: ToolSettings | None = None
     """The tools that the model may call. The sampler runs them, and sends each turn to the engine as a request."""
     uses_top_k_or_p: bool = False

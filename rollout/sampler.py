@@ -68,6 +68,8 @@ _ABANDON_SECONDS = 15.0
 _GPUS_SECONDS = 120.0
 # The longest that one call of `next_messages` waits.
 _MESSAGE_SECONDS = 3600.0
+CHECKED_DECODE_TOKENS = 32
+"""The tokens that the weight check generates. They take two decisions of multi-step decoding."""
 START_PROBE = "start_probe"
 
 
@@ -274,6 +276,26 @@ class Sampler:
         except TimeoutError as exc:
             raise EngineTimeout(f"{self._name} did not score a text within {seconds:g} s.") from exc
         return [float(value) for scores in sequences for value in scores[text.prompt_tokens - 1 :]]
+
+    async def measure_decoding(self, text: ScoredText, seconds: float) -> float:
+        """Return how far decode passes differ from `score` on tokens after the prompt of `text`, in nats per token.
+
+        Only decode passes use multi-step decoding and full CUDA graphs. The result is 0 for an engine without the
+        method `sample_tokens`. Raise `EngineTimeout` after `seconds`.
+        """
+        engine = self._running_engine()
+        if not hasattr(engine, "sample_tokens"):
+            return 0.0
+        sequence = text.sequences[0]
+        prompt = sequence[: text.prompt_tokens]
+        count = min(CHECKED_DECODE_TOKENS, len(sequence) - len(prompt))
+        try:
+            async with asyncio.timeout(seconds):
+                tokens, decoded = await engine.sample_tokens(prompt, count)
+                scored = await engine.score([*prompt, *tokens])
+        except TimeoutError as exc:
+            raise EngineTimeout(f"{self._name} did not generate {count} tokens within {seconds:g} s.") from exc
+        return float(abs(scored[len(prompt) - 1 :] - decoded).mean())
 
     async def abandon(self) -> None:
         """Abort all generation and wait until the engine is idle. Pending `generate` calls raise `RolloutError`.

@@ -28,7 +28,7 @@ OPTIONS = {
     "triton.mix_order_reduction": False,  # It would need another compilation for small micro-batches.
 }
 MAX_VARIANTS = 4
-"""The most layers with different floating-point constants in a compiled model. Each needs separate compilations."""
+"""The most distinct sets of floating-point constants among a model's layers. Each set is compiled separately."""
 
 
 def compiled(function: Callable[..., Any], *, dynamic: bool | None = None) -> Callable[..., Any]:

@@ -317,6 +317,7 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
         initial_version=initial_version,
         stop_seconds=config.deadlines.stop_seconds,
         is_batch_invariant=os.environ.get("VLLM_BATCH_INVARIANT") == "1",
+        is_safe="engine" in config.safe_parts,
         tools=tool_settings(config),
         uses_top_k_or_p=any(one.top_k or one.top_p < 1 for one in (config.rollout, config.evaluation)),
     )

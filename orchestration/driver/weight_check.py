@@ -1,7 +1,9 @@
 """Checks that the samplers compute with the learner's weights, by scoring one fixed text on both sides.
 
 Checksums cover only the bytes that a sampler receives. An engine may still compute with an older copy of a weight, or
-with a wrong shard. Healthy differences depend on the model and the hardware, so each run measures its own at its start.
+with a wrong shard. Decode passes run other code than scoring, so each sampler also generates a few tokens and compares
+them with its own scores. Healthy differences depend on the model and the hardware, so each run measures its own at its
+start.
 
 All differences are means of absolute differences between log-probabilities, in nats per token.
 """
@@ -13,6 +15,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -47,6 +50,8 @@ MIN_NOISE_NATS = {"float32": 0.001, "float16": 0.005, "bfloat16": 0.01}
 """The least first difference that is assumed. It covers a token that the two sides route to different experts."""
 MOVEMENT_SHARE = 0.05
 """A sampler may also miss this share of the learner's movement, because rounding errors grow with the logits."""
+MIN_DECODE_NATS = 0.2
+"""The least limit for decode passes. They cover few tokens, so one rounding error weighs much."""
 MAX_UNANSWERED = 2
 """The checks end if no sampler has returned its scores this many times in a row."""
 _HOW_TO_SKIP = "If you are sure that the difference is harmless, set sync.verify_every=0."
@@ -89,6 +94,26 @@ def mean_difference(ours: Sequence[float], theirs: Sequence[float]) -> float:
     """Return the mean absolute difference of two lists of log-probabilities. It is infinite if one holds a NaN."""
     differences = np.abs(np.subtract(ours, theirs))
     return float(np.where(np.isnan(differences), np.inf, differences).mean())
+
+
+class SamplerScores(NamedTuple):
+    """A sampler's part of one check."""
+
+    logprobs: Sequence[float]
+    decode_difference: float
+    """The difference between the sampler's decode passes and its own scores."""
+
+
+def find_decode_fault(sampler_id: str, decode_difference: float, noise: float) -> WeightSyncError | None:
+    """Return the error for a sampler whose decode passes differ by much more than its healthy `noise`, or None."""
+    limit = max(MIN_DECODE_NATS, NOISE_FACTOR * noise)
+    if decode_difference <= limit:
+        return None
+    return WeightSyncError(
+        f"Sampler {sampler_id} generates with other probabilities than it scores. The two differ by "
+        f"{decode_difference:.3g} nats per token, and the limit is {limit:.3g}. Its CUDA graphs or its multi-step "
+        f"decoding may be at fault. Try run.safe_mode=[engine]. {_HOW_TO_SKIP}"
+    ).of_kind(FailureKind.DEVICE)
 
 
 def find_fault(
@@ -176,9 +201,10 @@ class WeightCheck:
         if expected is None or not np.isfinite(expected.logprobs).all():  # The update reports a broken learner.
             return
         began = time.monotonic()
-        differences = self._measure(expected)
-        if not differences:
+        scores = self._measure(expected)
+        if not scores:
             return
+        differences = {name: mean_difference(own.logprobs, expected.logprobs) for name, own in scores.items()}
         self.checked_step = step
         dtypes = (self._config.learner.precision, self._config.rollout.dtype)
         conditions = repr((expected.sequences, dtypes, self._actors.plan.device, self._config.rollout.engine))
@@ -187,15 +213,18 @@ class WeightCheck:
         limits = Limits.of(expected.logprobs, calibration, dtypes, is_quantized=bool(quantizing))
         worst = max(differences, key=differences.__getitem__)
         seconds = self._learner_seconds + time.monotonic() - began
-        _LOG.info(_describe(step, differences[worst], limits, seconds), extra=LOG_ONLY)
+        decoding = max(own.decode_difference for own in scores.values())
+        _LOG.info(_describe(step, differences[worst], decoding, limits, seconds), extra=LOG_ONLY)
         fault = find_fault(worst, differences[worst], limits, quantizing, is_first_sync=is_first_sync)
+        for name, own in scores.items():
+            fault = fault or find_decode_fault(name, own.decode_difference, max(limits.noise, differences[name]))
         if fault is not None:
             self._report(fault)
         elif calibration is None:
             write_calibration(self._run_path, conditions, Calibration(expected.logprobs, differences[worst]))
 
-    def _measure(self, expected: ScoredText) -> dict[str, float]:
-        """Return the difference of each sampler that answers, by ID. The pool replaces samplers that have died."""
+    def _measure(self, expected: ScoredText) -> Mapping[str, SamplerScores]:
+        """Return the scores of each sampler that answers, by ID. The pool replaces samplers that have died."""
         pool = self._actors.pool
         assert pool is not None
         ready = pool.supervisor.in_state(SamplerState.READY)
@@ -210,7 +239,7 @@ class WeightCheck:
                 "warning: The samplers cannot score a text, so the run continues without checking that they compute "
                 f"with the learner's weights. The last error was: {errors.popitem()[1]}"
             )
-        return {sampler_id: mean_difference(own, expected.logprobs) for sampler_id, own in scores.items()}
+        return scores
 
     def _report(self, fault: WeightSyncError) -> None:
         if self._config.rollout.uses_vllm:
@@ -228,25 +257,29 @@ def _is_simulated(engine: str) -> bool:
 
 def _score_on(
     samplers: Sequence[SamplerHandle], text: ScoredText, seconds: float
-) -> tuple[Mapping[str, Sequence[float]], dict[str, str]]:
+) -> tuple[Mapping[str, SamplerScores], dict[str, str]]:
     """Return the scores of the samplers that answer within `seconds`, and the errors of the others, by sampler ID."""
     import ray
 
-    calls = {one.sampler_id: one.actor.score_text.remote(text, seconds) for one in samplers}
+    calls = {
+        one.sampler_id: [one.actor.score_text.remote(text, seconds), one.actor.measure_decoding.remote(text, seconds)]
+        for one in samplers
+    }
     deadline = time.monotonic() + seconds + REPLY_SECONDS
     scores = {}
     errors = {}
-    for sampler_id, call in calls.items():
+    for sampler_id, pair in calls.items():
         try:
-            scores[sampler_id] = ray.get(call, timeout=max(0.0, deadline - time.monotonic()))
+            replies = ray.get(pair, timeout=max(0.0, deadline - time.monotonic()))
+            scores[sampler_id] = SamplerScores(*replies)
         except (ray.exceptions.RayError, TimeoutError) as error:
             errors[sampler_id] = reason(error)
     return scores, errors
 
 
-def _describe(step: int, difference: float, limits: Limits, seconds: float) -> str:
+def _describe(step: int, difference: float, decoding: float, limits: Limits, seconds: float) -> str:
     limit = min(limits.gross, limits.stale) if limits.noise else limits.gross
     return (
         f"weight check at step {step}, in nats per token: largest difference {difference:.3g}, limit {limit:.3g}, "
-        f"movement of the learner {limits.movement:.3g} ({seconds:.2f} s)"
+        f"movement of the learner {limits.movement:.3g} ({seconds:.2f} s); decode passes differ by {decoding:.3g}"
     )

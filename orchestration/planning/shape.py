@@ -54,6 +54,8 @@ class ModelShape:
     """In a mixture-of-experts model, the fraction of the experts that each token is routed to. Otherwise 1."""
     route_bytes: int = 0
     """The bytes in which vLLM reports the experts of one token in all layers, or 0 for a dense model."""
+    has_multimodal_positions: bool = False
+    """Whether the rotary embedding has separate sections for time, height and width (M-RoPE)."""
 
     @cached_property
     def num_parameters(self) -> int:
@@ -296,6 +298,7 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         can_recompute=model.supports_gradient_checkpointing,
         used_experts=_used_experts(first),
         route_bytes=_route_bytes(model, first),
+        has_multimodal_positions="mrope_section" in (getattr(text, "rope_parameters", None) or {}),
     )
 
 

@@ -46,7 +46,7 @@ class Demand(NamedTuple):
     shared_blocks: Sequence[Hashable]
     """The hashes of the prompt's blocks that completions can share. Each hash also covers all earlier blocks."""
     unshared: int
-    """The length of the rest of the prompt."""
+    """The length of the rest of the prompt, plus the tokens that the scheduler reserves beyond the generated ones."""
 
 
 class LayerGroup(NamedTuple):

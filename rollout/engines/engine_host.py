@@ -207,6 +207,9 @@ class HostedEngine:
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
         return cast(Float32Array, await self._client.call("score", token_ids))
 
+    async def sample_tokens(self, prompt: Sequence[int], count: int) -> tuple[list[int], list[float]]:
+        return cast(tuple[list[int], list[float]], await self._client.call("sample_tokens", prompt, count))
+
     async def join_transfer(self, init: TransferInit) -> None:
         await self._client.call("join_transfer", init)
 

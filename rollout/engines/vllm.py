@@ -47,6 +47,7 @@ from quorum.types.cache_use import CacheUse
 from ..engine import Engine, EngineProbe, SamplerSettings, group_of, tokenizer_of, version_spans
 from ..transfer import register
 from ..transfer.progress import ProgressFile
+from ..vllm_patches.output_processor import redirect_statistics, share_tokenizer, skip_logprob_decoding
 from .engine_host import HostedEngine
 from .vllm_completions import ROLE, SCORE_ROLE, finished_text, sampling_params
 from .vllm_options import can_fork, engine_arguments, set_environment
@@ -172,27 +173,6 @@ def _create_in_host(settings: SamplerSettings, options: Options) -> Engine:
     return VllmEngine(settings, options, forks=True)
 
 
-def _share_tokenizer(llm: Any, tokenizer: Any) -> Any:
-    """Make vLLM find stop strings with `tokenizer` if it is a fast one. Return the tokenizer that vLLM then uses."""
-    if hasattr(tokenizer, "backend_tokenizer"):
-        llm.output_processor.tokenizer = tokenizer
-    return llm.output_processor.tokenizer
-
-
-def _skip_logprob_decoding(processor: Any) -> None:
-    """Keep vLLM's `OutputProcessor` from decoding each token a second time, for its log-probability.
-
-    A request with stop strings needs the first decoding, and vLLM has only one switch for both.
-    """
-    add_request = processor.add_request
-
-    def add(request: Any, *args: Any, **kwargs: Any) -> None:
-        add_request(request, *args, **kwargs)
-        processor.request_states[request.request_id].logprobs_processor.tokenizer = None
-
-    processor.add_request = add
-
-
 class VllmEngine:
     """A rollout engine backed by vLLM. `rollout.engine.Engine` documents the methods that have no docstring here."""
 
@@ -258,11 +238,13 @@ class VllmEngine:
                 self._llm = llm = AsyncLLM.from_vllm_config(
                     config, enable_log_requests=args.enable_log_requests, disable_log_stats=args.disable_log_stats
                 )
-                self._tokenizer = _share_tokenizer(llm, tokenizer_of(self._settings))
-                _skip_logprob_decoding(llm.output_processor)
+                self._tokenizer = share_tokenizer(llm, tokenizer_of(self._settings))
+                if not self._settings.is_safe:
+                    skip_logprob_decoding(llm.output_processor)
                 await self._answer(llm.update_weight_version(self.stamp), _REPLY_SECONDS)
                 await self._answer(llm.collective_rpc("quorum_prepare_memory"), _REPLY_SECONDS)
-                await self._answer(llm.collective_rpc("quorum_prepare_model"), _REPLY_SECONDS)
+                patching = llm.collective_rpc("quorum_prepare_model", args=(self._settings.is_safe,))
+                await self._answer(patching, _REPLY_SECONDS)
                 # The first request takes seconds, so run one before the sampler reports that it is ready.
                 params = SamplingParams(
                     max_tokens=_WARM_UP_TOKENS, temperature=1.0, seed=0, logprobs=0, ignore_eos=True
@@ -272,8 +254,7 @@ class VllmEngine:
                 await asyncio.sleep(_SETTLE_SECONDS)
                 cause, kind = cause_of_failure(list(self._lines), f"{type(exc).__name__}: {first_line(exc)}")
                 raise ResourceError(cause).of_kind(kind) from exc
-        # The replaced method only counts requests for vLLM's LoRA adapters, which Quorum does not use.
-        self._llm.output_processor.update_scheduler_stats = self._count_pass
+        redirect_statistics(self._llm.output_processor, self._count_passes)
         self._lines.clear()  # An error that the start survived must not be taken for the cause of a later failure.
 
     async def _death(self, default: str = _NO_ERROR) -> EngineDied:
@@ -339,11 +320,14 @@ class VllmEngine:
         tokens = self._finished_tokens + live
         return EngineProbe(tokens_generated=tokens, num_running=len(states), cache_use=self._cache_use)
 
-    def _count_pass(self, stats: Any) -> None:
-        """Count the statistics that `AdmittingScheduler.make_stats` sends after a pass."""
-        if stats is not None and stats.kv_cache_usage:
-            is_limited, num_preempted = stats.num_skipped_waiting_reqs > 0, stats.num_preempted_reqs
-            self._cache_use = self._cache_use.plus(CacheUse(1, stats.kv_cache_usage, is_limited, num_preempted))
+    def _count_passes(self, stats: Any) -> None:
+        """Count the statistics that `AdmittingScheduler.make_stats` sends after each of its decisions."""
+        if stats is None or not stats.kv_cache_usage:
+            return
+        passes = stats.step_counter
+        limited = passes if stats.num_skipped_waiting_reqs else 0
+        latest = CacheUse(passes, passes * stats.kv_cache_usage, limited, stats.num_preempted_reqs)
+        self._cache_use = self._cache_use.plus(latest)
 
     async def backends(self) -> dict[str, str]:
         """Return the back ends of the first worker. See `SamplerInfo.backends`."""
@@ -428,9 +412,10 @@ class VllmEngine:
 
         await self.wake_cache()
         prompt = tokens_input(prompt_ids, cache_salt=self._salt)  # vLLM prepares other prompt types in a thread.
+        is_check = (params.extra_args or {}).get(ROLE) == SCORE_ROLE
         final = None
         try:
-            async for output in self._llm.generate(prompt, params, name):
+            async for output in self._llm.generate(prompt, params, name, priority=-1 if is_check else 0):
                 final = output
         except asyncio.CancelledError:
             raise
@@ -457,6 +442,18 @@ class VllmEngine:
         output = await self._run(list(token_ids), params, f"score-{next(self._serial)}")
         pairs = zip(token_ids[1:], output.prompt_logprobs[1:], strict=True)
         return np.array([entry[token].logprob for token, entry in pairs], dtype=np.float32)
+
+    async def sample_tokens(self, prompt: Sequence[int], count: int) -> tuple[list[int], list[float]]:
+        """Generate `count` tokens after `prompt` with a fixed seed, and return them with their log-probabilities."""
+        from vllm import SamplingParams
+
+        params = SamplingParams(
+            max_tokens=count, seed=0, logprobs=0, ignore_eos=True, detokenize=False, extra_args={ROLE: SCORE_ROLE}
+        )
+        output = await self._run(list(prompt), params, f"score-{next(self._serial)}")
+        [answer] = output.outputs
+        pairs = zip(answer.token_ids, answer.logprobs, strict=True)
+        return list(answer.token_ids), [entry[token].logprob for token, entry in pairs]
 
     def stop_completions(self, key: GroupKey, indices: Collection[int]) -> None:
         if names := {name for name, (group, index) in self._running.items() if group == key and index in indices}:
@@ -700,7 +697,7 @@ class VllmEngine:
         try:
             return await self._answer(call, limit + _REPLY_SECONDS, self._progress)
         except (EngineDied, EngineTimeout, TransferAborted) as exc:
-            raise type(exc)(f"The weight sync failed in phase {name}: {exc}") from exc
+            raise type(exc)(f"The weight sync failed in phase {name}: {exc}").of_kind(exc.kind) from exc
         except Exception as exc:
             # After a worker raises, vLLM takes the other workers' unread answers for answers to the next call.
             is_out_of_step = self._settings.tensor_parallel_size > 1 and not isinstance(exc, WeightSyncError)

@@ -20,9 +20,10 @@ from quorum.sync.wire import select_nccl_interface
 from quorum.types import Device
 from quorum.utils.hub import model_location
 
-from .. import cpu_platform, vllm_backends
+from .. import cpu_platform
 from ..engine import SamplerSettings
 from ..transfer import ENGINE_NAMES
+from ..vllm_patches import backends
 from . import vllm_routes
 from .vision import model_arguments
 
@@ -63,7 +64,7 @@ UNPLANNED_COLOCATED_SHARE = 0.5
 
 It applies when the fraction cannot be computed, because the size of the GPU or of the model is unknown.
 """
-SCHEDULER = "quorum.rollout.engines.vllm_scheduler.create_scheduler"
+SCHEDULER = "quorum.rollout.vllm_patches.scheduler.create_scheduler"
 SMALL_DECODE_GRAPHS, DECODE_GRAPH_STEP = (1, 2, 4, 8, 16, 32, 48, 64, 96), 64
 """The numbers of sequences for which a decode pass has a CUDA graph, and the distance between the larger ones."""
 PREFILL_GRAPHS = (32, 128, 256, 512)
@@ -107,9 +108,9 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
     if settings.is_batch_invariant:
         environ["VLLM_BATCH_INVARIANT"] = "1"
     if settings.device == "cuda":
-        environ.update(vllm_backends.ENVIRONMENT)
-        environ.update(vllm_backends.toolkit_environment(settings.engine_options))
-        environ[vllm_backends.PLAIN_WARM_UP] = "0" if settings.uses_top_k_or_p else "1"
+        environ.update(backends.ENVIRONMENT)
+        environ.update(backends.toolkit_environment(settings.engine_options))
+        environ[backends.PLAIN_WARM_UP] = "0" if settings.uses_top_k_or_p or settings.is_safe else "1"
     if _avoids_flashinfer_all_reduce(settings):
         environ.setdefault("VLLM_ALLREDUCE_USE_FLASHINFER", "0")
     if "TMPDIR" in environ:
@@ -143,7 +144,7 @@ def _avoids_flashinfer_all_reduce(settings: SamplerSettings) -> bool:
         case {"compilation_config": {"pass_config": {"fuse_allreduce_rms": True}}}:
             return False
     is_on_gpus = settings.device == "cuda" and settings.tensor_parallel_size > 1
-    return is_on_gpus and not vllm_backends.has_ready_kernels()
+    return is_on_gpus and not backends.has_ready_kernels()
 
 
 def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
@@ -152,11 +153,11 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
     The user's options override the defaults for the device and the model. The arguments that Quorum sets itself
     override both.
     """
-    arguments: dict[str, Any] = {
-        "disable_log_stats": True,
-        "scheduler_cls": SCHEDULER,
-        **DEVICE_DEFAULTS[settings.device],
-    }
+    arguments: dict[str, Any] = {"disable_log_stats": True, **DEVICE_DEFAULTS[settings.device]}
+    if settings.is_safe:
+        arguments["scheduling_policy"] = "priority"  # The weight check's requests still go first.
+    else:
+        arguments["scheduler_cls"] = SCHEDULER
     if settings.device == "cpu":
         arguments["kv_cache_memory_bytes"] = int(settings.kv_cache_gib * 2**30)
     else:

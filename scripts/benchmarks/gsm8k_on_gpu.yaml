@@ -1,10 +1,10 @@
 # Compares the vote with two controls on a GPU, with Quorum's defaults and all 1,319 test problems of GSM8K.
-# The measure is the last model's sampled and greedy accuracy. Train four runs, and then score them:
+# The measure is the last model's sampled and greedy accuracy. Train four runs, and then compare pairs:
 #   quorum train FILE run.dir=runs/vote-0
 #   quorum train FILE run.dir=runs/vote-1 run.seed=1
 #   quorum train FILE run.dir=runs/format-only voting.rule=format_only run.max_empty_steps=1000
 #   quorum train FILE run.dir=runs/ground-truth voting.labels=ground_truth
-#   python -m scripts.benchmarks.gsm8k_scores runs/vote-0 runs/vote-1 runs/format-only runs/ground-truth
+#   quorum report runs/format-only runs/vote-0
 run: {num_steps: 25}
 model: {path: ibm-granite/granite-4.0-350m}
 data: {train: [{path: "openai/gsm8k:main"}]}

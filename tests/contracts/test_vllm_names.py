@@ -30,25 +30,24 @@ USED = {
         "vllm.v1.engine.exceptions": "EngineDeadError",
         "vllm.v1.engine.async_llm.AsyncLLM": """
             from_vllm_config(vllm_config, enable_log_requests, disable_log_stats, ...) shutdown(...)
-            generate(prompt, sampling_params, request_id, ...) abort(request_id, ...) errored output_processor
+            generate(prompt, sampling_params, request_id, priority, ...) abort(request_id, ...) errored output_processor
             collective_rpc(method, timeout, args, kwargs, ...) pause_generation(mode, clear_cache, ...)
             resume_generation() reset_prefix_cache(reset_running_requests, ...) sleep(level, ...) wake_up(tags)
             start_weight_update() finish_weight_update(weight_version) update_weight_version(new_version)
         """,
         "vllm.v1.engine.output_processor.OutputProcessor": """
-            request_states tokenizer add_request(request, ...) update_scheduler_stats(scheduler_stats)
+            request_states
         """,
-        "vllm.v1.engine.output_processor.RequestState": "detokenizer logprobs_processor",
+        "vllm.v1.engine.output_processor.RequestState": "detokenizer",
         "vllm.v1.engine.detokenizer.IncrementalDetokenizer": "num_output_tokens()",
-        "vllm.v1.engine.logprobs.LogprobsProcessor": "tokenizer",
         "vllm.v1.worker.gpu_worker.Worker": "check_health() init_weight_transfer_engine(init_info)",
     },
     "rollout/engines/vllm_completions.py": {"vllm.sampling_params.RequestOutputKind": "FINAL_ONLY"},
-    "rollout/engines/vllm_logprobs.py": {
+    "rollout/vllm_patches/logprobs.py": {
         "vllm.envs": "VLLM_BATCH_INVARIANT",
         f"{_RUNNER}.sample.logprob": "compute_token_logprobs(logits, token_ids) _topk_log_softmax_kernel",
     },
-    "rollout/engines/vllm_multi_step.py": {
+    "rollout/vllm_patches/multi_step.py": {
         "vllm.config.CUDAGraphMode": "FULL",
         "vllm.forward_context": """
             set_forward_context(attn_metadata, vllm_config, num_tokens, slot_mapping, is_padding, ...)
@@ -65,25 +64,42 @@ USED = {
             prepare_inputs(scheduler_output, batch_req_state, batch_desc, num_active_loras) prepare_attn(input_batch)
             sample_tokens(grammar_output) sample(hidden_states, input_batch, grammar_output)
             postprocess_sampled(idx_mapping, sampled_tokens, num_sampled, num_rejected, query_start_loc, ...)
-            input_buffers req_states model_state attn_groups cudagraph_manager
+            input_buffers req_states model_state attn_groups cudagraph_manager uses_inputs_embeds
         """,
+        f"{_RUNNER}.input_batch.InputBatch": """
+            num_reqs idx_mapping query_start_loc seq_lens cu_num_logits input_ids positions is_padding
+            num_computed_tokens_np seq_lens_cpu_upper_bound num_tokens_after_padding
+        """,
+        f"{_RUNNER}.model_states.default.DefaultModelState": """
+            prepare_inputs_embeds(scheduled_encoder_inputs, input_batch, req_states)
+        """,
+        "vllm.model_executor.models.interfaces": "requires_raw_input_tokens(model)",
+    },
+    "rollout/vllm_patches/output_processor.py": {
+        "vllm.v1.engine.output_processor.OutputProcessor": """
+            request_states tokenizer add_request(request, ...) update_scheduler_stats(scheduler_stats)
+        """,
+        "vllm.v1.engine.output_processor.RequestState": "logprobs_processor",
+        "vllm.v1.engine.logprobs.LogprobsProcessor": "tokenizer",
     },
     "rollout/engines/vllm_routes.py": {
         "vllm.config.aux_output.AuxOutputConfig": "enable_return_routed_experts compact_layers",
         "vllm.engine.arg_utils.AsyncEngineArgs": "aux_output_config",
         "vllm.outputs.CompletionOutput": "routed_experts",
     },
-    "rollout/engines/vllm_scheduler.py": {
+    "rollout/vllm_patches/scheduler.py": {
         "vllm.v1.core.sched.async_scheduler.AsyncScheduler": "__init__(...) schedule(...) update_from_output(...)",
         "vllm.v1.core.sched.scheduler.Scheduler": """
             __init__(vllm_config, ...) schedule(...) _free_request(request, ...) make_stats(...) running waiting
-            max_num_active_reqs current_step hash_block_size reset_preempted_req_ids kv_cache_config kv_cache_manager
+            max_num_active_reqs hash_block_size reset_preempted_req_ids kv_cache_config kv_cache_manager
             add_request(request) update_from_output(scheduler_output, model_runner_output) num_lookahead_tokens
-            has_mamba_layers
+            has_mamba_layers max_num_scheduled_tokens
         """,
         "vllm.v1.core.sched.request_queue.RequestQueue": "prepend_request(request) remove_request(request)",
         "vllm.v1.core.sched.output.SchedulerOutput": "preempted_req_ids",
-        "vllm.v1.core.kv_cache_manager.KVCacheManager": "usage",
+        "vllm.v1.core.kv_cache_manager.KVCacheManager": "usage block_pool get_blocks(request_id)",
+        "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "blocks",
+        "vllm.v1.core.block_pool.BlockPool": "get_num_free_blocks()",
         "vllm.v1.core.single_type_kv_cache_manager": """
             FullAttentionManager SlidingWindowManager.Params.sliding_window
             ChunkedLocalAttentionManager.Params.attention_chunk_size
@@ -92,13 +108,14 @@ USED = {
         "vllm.v1.kv_cache_interface.KVCacheGroup": "block_size manager_cls manager_config",
         "vllm.v1.kv_cache_interface.ManagerConfig": "params",
         "vllm.v1.metrics.stats.SchedulerStats": """
-            kv_cache_usage num_waiting_reqs num_skipped_waiting_reqs num_preempted_reqs
+            kv_cache_usage num_waiting_reqs num_skipped_waiting_reqs num_preempted_reqs step_counter
         """,
         "vllm.v1.request.Request": """
             block_hashes num_prompt_tokens num_output_tokens max_tokens arrival_time sampling_params
+            num_computed_tokens num_in_flight_tokens num_output_placeholders is_prefill_chunk
         """,
     },
-    "rollout/vllm_backends.py": {
+    "rollout/vllm_patches/backends.py": {
         "vllm.config.compilation": "FI_ALLREDUCE_FUSION_MAX_SIZE_MB",
         "vllm.platforms": "current_platform",
         "vllm.platforms.cuda.CudaPlatformBase": "get_valid_backends(device_capability, attn_selector_config, ...)",

@@ -17,7 +17,7 @@ from typing import Any
 from quorum.orchestration.cluster.gpus import visible_gpus
 from quorum.orchestration.driver.callbacks import Step
 from quorum.orchestration.records.start_times import StartTimes
-from quorum.rollout import vllm_backends
+from quorum.rollout.vllm_patches import backends
 
 from ...api import train
 from ...inputs.options import with_options
@@ -139,7 +139,7 @@ def _trl_environment(device: str) -> dict[str, str]:
         return baseline_environment() | user_hub_mode()
     first_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
     # Like Quorum's engine, TRL's must work without a CUDA toolkit.
-    no_compiler = vllm_backends.ENVIRONMENT | vllm_backends.toolkit_environment({})
+    no_compiler = backends.ENVIRONMENT | backends.toolkit_environment({})
     environment = {"CUDA_VISIBLE_DEVICES": first_gpu, "VLLM_NO_USAGE_STATS": "1", **no_compiler, **user_hub_mode()}
     if environment.get("HF_HUB_OFFLINE") == "1":  # transformers would fail to download its default kernels.
         environment["USE_HUB_KERNELS"] = "NO"

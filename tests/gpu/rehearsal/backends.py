@@ -11,7 +11,7 @@ from unittest import mock
 
 import torch
 
-from quorum.rollout.vllm_backends import describe_backends
+from quorum.rollout.vllm_patches.backends import describe_backends
 from tests.gpu.rehearsal.cuda_models import engine_config, load_model, reload_problems, stand_in_for_gpu
 from tests.support.families import SPECIAL_FAMILIES, save_family, save_qwen3_5
 

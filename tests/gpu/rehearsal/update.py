@@ -234,7 +234,7 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
         _patched_memory_stats(memory),
         _stand_in_kernels(),
     ):
-        rank = Rank(RankSettings(config, 0, "cuda"))
+        rank = Rank(RankSettings(config, 0, "cuda", checks_gradient=False))  # Fake tensors have no values.
         rank._build(lambda phase: None)
         batch = work.batch()
         orders, groups = plan_step(batch, config, "cuda")[0], dict(enumerate(batch.groups))
@@ -284,7 +284,7 @@ def _stand_in_kernels() -> Iterator[None]:
     with (
         mock.patch("quorum.learner.devices.apply_liger", _fuse_norms),
         mock.patch("quorum.learner.model.kernels.compile_layers", _fuse_norms),
-        mock.patch("quorum.learner.model.kernels.ModelCheck", lambda *_: lambda kernel: None),
+        mock.patch("quorum.learner.model.kernels.ModelCheck", lambda *_: mock.Mock(has_liger=True)),
         mock.patch("quorum.learner.model.kernels.compile_rowwise", _without_temporaries),
         mock.patch("quorum.learner.model.kernels.check_head", lambda *_: None),
         mock.patch("quorum.learner.model.kernels.enable_flash_attention", lambda *_: None),

@@ -74,7 +74,7 @@ def test_nccl_transfer_ends_in_time_and_only_the_faulty_sampler_is_replaced(
     rig.sync.publish(1)
     assert max(seconds for _, seconds in rig.ranks.transfers) < SHORT_SECONDS + MARGIN_SECONDS
     assert list(rig.lost) == [faulty.sampler_id]
-    assert ("sync.backend" in rig.lost[faulty.sampler_id]) == (fault != "actor dies"), "advice that cannot help"
+    assert ("sync.backend" in rig.lost[faulty.sampler_id]) == ("dies" not in fault), "advice that cannot help"
     assert ("CUDA out of memory" in rig.lost[faulty.sampler_id]) == (fault == "refuses")
     assert rig.has_weights(healthy)
     assert_learner_is_intact(rig)

@@ -11,11 +11,16 @@ import pytest
 
 from quorum.bench.gpu.workloads import TINY, save_random_model
 from quorum.bench.models import make_request
+from quorum.configs.load import load_config
+from quorum.orchestration.driver.weight_check import GROSS_NATS
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.sampler import Sampler
+from quorum.sync.messages import ScoredText
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 CONTEXT = 160
+WORKERS = "tests.support.integration.faulty_workers"
+TEXT = ScoredText((tuple(range(3, 15)) * 4,), 8, ())
 
 
 def workloads():
@@ -28,34 +33,66 @@ def workloads():
     return [to_the_end, unequal, [stopped], many]
 
 
-async def generate(model, is_async):
-    """Return the completions of all workloads, and the number of scheduling decisions for the first one."""
-    options = {"async_scheduling": is_async, "num_gpu_blocks_override": 48}
-    sampler = Sampler(
-        SamplerSettings(
-            sampler_id="s", model=str(model), dtype="float32", max_model_len=CONTEXT, engine_options=options
-        )
-    )
+async def generate(model, *, worker="DecisionCountingWorker", is_safe=False, **options):
+    """Return the completions of all workloads, and the weight check's result for decoding."""
+    options |= {"async_scheduling": True, "num_gpu_blocks_override": 48}
+    options["worker_cls"] = f"{WORKERS}.{worker}"
+    fixed = {"sampler_id": "s", "model": str(model), "dtype": "float32", "max_model_len": CONTEXT}
+    sampler = Sampler(SamplerSettings(**fixed, engine_options=options, is_safe=is_safe))
     await sampler.start()
-    completions, decisions = [], []
+    completions = []
     try:
         for requests in workloads():
             results = await asyncio.gather(*map(sampler.generate, requests))
             completions += [one for _, group in results for one in group.completions]
-            await asyncio.sleep(1)  # The engine's host reports its counters at intervals.
-            decisions.append(sampler._running_engine().probe().cache_use[0])
+        decode_difference = await sampler.measure_decoding(TEXT, 60)
     finally:
         await sampler.stop()
-    return completions, decisions[0]
+    return completions, decode_difference
 
 
-def test_multi_step_decoding_gives_the_same_completions_with_fewer_decisions(tmp_path):
-    save_random_model(tmp_path, replace(TINY, mean_tokens=60), "cpu")
-    single, single_decisions = asyncio.run(generate(tmp_path, is_async=False))
-    multi, multi_decisions = asyncio.run(generate(tmp_path, is_async=True))
-    assert {one.finish_reason for one in single} == {"stop", "length"}
+def run(model, log, monkeypatch, **options):
+    """Return `generate`'s results, and the number of passes of each decision."""
+    monkeypatch.setenv("DECISIONS_FILE", str(log))
+    return *asyncio.run(generate(model, **options)), list(map(int, log.read_text().split()))
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("model")
+    save_random_model(folder, replace(TINY, mean_tokens=60), "cpu")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def in_safe_mode(model):
+    with pytest.MonkeyPatch.context() as patch:
+        return run(model, model / "decisions", patch, is_safe=True)
+
+
+def test_safe_mode_runs_single_passes(in_safe_mode):
+    completions, decode_difference, passes = in_safe_mode
+    assert {one.finish_reason for one in completions} == {"stop", "length"}
+    assert set(passes) == {1} and decode_difference < 1e-4
+
+
+@pytest.mark.parametrize("takes_embeddings", [False, True])
+def test_multi_step_decoding_gives_the_same_completions_with_fewer_decisions(
+    model, in_safe_mode, tmp_path, monkeypatch, takes_embeddings
+):
+    """A model with a vision tower takes embeddings, as any model does with `enable_prompt_embeds`."""
+    single, _, single_passes = in_safe_mode
+    multi, decode_difference, passes = run(model, tmp_path / "log", monkeypatch, enable_prompt_embeds=takes_embeddings)
     for ours, expected in zip(multi, single, strict=True):
         assert ours.token_ids.tolist() == expected.token_ids.tolist()
         assert (ours.text, ours.finish_reason) == (expected.text, expected.finish_reason)
         np.testing.assert_allclose(ours.rollout_logprobs, expected.rollout_logprobs, atol=1e-4)
-    assert 0 < multi_decisions < single_decisions / 2
+    assert len(passes) < len(single_passes) / 2 and decode_difference < 1e-4
+
+
+def test_the_weight_check_notices_extra_passes_that_ignore_their_new_token(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{__name__}.workloads", list)
+    _, decode_difference, _ = run(
+        load_config("guessing").model.path, tmp_path / "log", monkeypatch, worker="StuckWorker"
+    )
+    assert decode_difference > GROSS_NATS

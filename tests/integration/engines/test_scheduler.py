@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pytest
 
+from quorum.rollout.engines.vllm import VllmEngine
+from quorum.types.cache_use import CacheUse
 from tests.support.integration.scheduler_rig import burst, engine_config, make_scheduler, run
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
+MAX_IN_FLIGHT = 32
+"""The passes of the last two decisions, which may end with an empty cache and are then not counted."""
 
 
 @pytest.fixture(scope="module")
@@ -31,9 +36,27 @@ def test_a_burst_that_overfills_the_cache_repeats_little_work(config: Any) -> No
 @pytest.mark.parametrize("kind", [{"is_async": True}, {"window": 64}])
 def test_other_kinds_of_engine_repeat_less_work_too(config: Any, kind: dict[str, Any], monkeypatch: Any) -> None:
     # Multi-step decoding makes more passes, but cheaper ones, so their number would not compare.
-    monkeypatch.setattr("quorum.rollout.engines.vllm_scheduler.MAX_PASSES", 1)
+    monkeypatch.setattr("quorum.rollout.vllm_patches.scheduler.MAX_PASSES", 1)
     plain, ours = (run(make_scheduler(config, 300, admits=on, **kind), burst(1, 24), 3000) for on in (False, True))
     assert ours.tokens < 0.87 * plain.tokens and ours.passes < 1.15 * plain.passes
+
+
+def test_multi_step_decoding_preempts_nothing_in_a_cache_that_just_fits_single_passes(config: Any) -> None:
+    """Without the reserved tokens in the forecast, these bursts take 177 preemptions and 126 decisions."""
+    scheduler = make_scheduler(config, 900, admits=True, is_async=True)
+    bursts = [run(scheduler, burst(seed, 32)) for seed in range(3)]
+    assert sum(one.preemptions for one in bursts) == 0
+    assert sum(len(one.stats) for one in bursts) <= 1.25 * 126
+
+
+def test_the_cache_metrics_count_passes_and_not_decisions(config: Any) -> None:
+    counts = run(make_scheduler(config, 300, admits=True, is_async=True), burst(1, 16))
+    engine = SimpleNamespace(_cache_use=CacheUse())
+    for stats in counts.stats:
+        VllmEngine._count_passes(engine, stats)
+    use = engine._cache_use
+    assert counts.passes - MAX_IN_FLIGHT <= use.num_passes <= counts.passes and use.num_passes > 4 * len(counts.stats)
+    assert 0.2 < use.num_limited / use.num_passes < 0.9 and 0.4 < use.used / use.num_passes < 1
 
 
 def test_a_generous_limit_does_not_delay_work_that_fits(config: Any) -> None:

@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
+from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from tests.support.integration.device_faults import VARIABLE
@@ -45,6 +46,19 @@ def test_a_rank_that_fails_restarts_the_run_in_safe_mode(tmp_path, fault, cause)
     [warning] = train(tmp_path / "run", {"rank": fault}, "learner.zero_stage=3")
     assert "restarts in safe mode" in warning and "rank 1" in warning and cause in warning
     assert stored_config(tmp_path / "run").safe_parts == ("learner",) and read_info(tmp_path / "run").incarnation == 1
+
+
+def test_a_wrong_gradient_restarts_the_learner_in_safe_mode(tmp_path):
+    [warning] = train(tmp_path / "run", {"gradient": "unless safe"})
+    assert "restarts in safe mode" in warning and "would train on a wrong gradient" in warning
+    assert (tmp_path / "run/run.log").read_text().count("The gradient check passed") == 1
+
+
+def test_a_gradient_that_is_wrong_in_safe_mode_too_ends_the_run_before_its_first_step(tmp_path):
+    env = os.environ | {VARIABLE: json.dumps({"gradient": "always"}), "PYTHONPATH": str(ROOT)}
+    done = quorum("train", "demo", f"run.dir={tmp_path / 'run'}", *SHORT, env=env, timeout=800)
+    assert done.code == 5 and done.output.count("would train on a wrong gradient") == 2, done.output[-4000:]
+    assert not read_ledger(tmp_path / "run")
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 - "engine": each engine fails to start with this message, unless it runs in eager mode.
 - "rank": "raises" or "crashes". The last rank fails in its backward pass unless overlapped communication is off.
+- "gradient": "unless safe" or "always". The last rank's gradient counts twice.
 - "kernels": the faults of `fast_kernels.py`, by kernel name. Only the last rank has them.
 - "warn": each sampler logs this warning for each request. Each rank warns about any transform of the logits.
 """
@@ -55,6 +56,16 @@ if "rank" in FAULTS and IS_LAST_RANK:
         real(self, loss, is_last=is_last)
 
     ZeroEngine.backward = backward
+
+if "gradient" in FAULTS and IS_LAST_RANK:
+    from quorum.learner.zero import ZeroEngine
+
+    def initialize(self, *arguments, is_safe, real=ZeroEngine.__init__):
+        real(self, *arguments, is_safe=is_safe)
+        if FAULTS["gradient"] == "always" or not is_safe:
+            self.world_size *= 2
+
+    ZeroEngine.__init__ = initialize
 
 if "warn" in FAULTS and IS_RANK:
     from quorum.learner.model import logit_transform

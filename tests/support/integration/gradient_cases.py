@@ -21,7 +21,7 @@ from quorum.learner.model.lora import add_adapters
 from quorum.learner.rank import Rank
 from tests.support import gpu_defaults
 from tests.support.builders import make_group, make_prompt, make_scored
-from tests.support.families import save_family
+from tests.support.families import SPECIAL_FAMILIES, save_family, save_qwen3_5
 from tests.support.integration.learner_processes import Ranks, make_batch
 
 TOLERANCE, ROUNDING_FACTOR = 1e-3, 2
@@ -68,8 +68,12 @@ class Case:
     def config(self, folder: Path, *overrides: str):
         """Save the case's model in `folder`, and return the configuration that trains it."""
         # If every expert is chosen, rounding cannot route a token to another one.
-        experts = {"num_experts_per_tok": 4} if "moe" in self.family and self.precision == "bfloat16" else {}
-        save_family(self.family, folder, tie_word_embeddings=self.is_tied, **experts)
+        experts = {"num_experts_per_tok": 4} if (self.family, self.precision) == ("qwen3_moe", "bfloat16") else {}
+        if self.family.startswith("qwen3_5"):
+            save_qwen3_5(folder, has_experts="moe" in self.family)
+        else:
+            sizes = {**SPECIAL_FAMILIES.get(self.family, {}), **experts}
+            save_family(self.family, folder, tie_word_embeddings=self.is_tied, **sizes)
         learner = (
             *_LEARNER,
             *(f"num_ranks={self.num_ranks}", f"zero_stage={self.zero_stage}", f"precision={self.precision}"),

@@ -83,7 +83,7 @@ def run(scheduler: Any, work: Work, limit: int = 320) -> Counts:
     from vllm.v1.outputs import ModelRunnerOutput
     from vllm.v1.request import Request
 
-    from quorum.rollout.engines.vllm_multi_step import EXTRA_PASSES
+    from quorum.rollout.vllm_patches.multi_step import EXTRA_PASSES
 
     init_none_hash(sha256)
     params = SamplingParams(max_tokens=limit, stop_token_ids=[END], extra_args={ROLE: "train"})

@@ -34,7 +34,7 @@ class Played:
         if self.fails and "kv_cache" in tags:
             raise RuntimeError("CUDA out of memory")
 
-    async def generate(self, *_: Any) -> Any:
+    async def generate(self, *_: Any, **__: Any) -> Any:
         self.told.append("generate")
         logprobs = [None, {1: SimpleNamespace(logprob=-1.0)}]
         yield SimpleNamespace(finished=True, prompt_logprobs=logprobs)

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from quorum.host.machine import KEPT_MEMORY
-from quorum.rollout import vllm_backends
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm_options import engine_arguments, set_environment, validate_engine_options
+from quorum.rollout.vllm_patches import backends
 
 
 def settings(**changes: object) -> SamplerSettings:
@@ -54,9 +54,9 @@ def test_gpu_engine_warms_up_top_k_and_top_p_only_if_the_run_uses_them(monkeypat
     params = pytest.importorskip("vllm").SamplingParams
     environ: dict[str, str] = {}
     set_environment(settings(device="cuda", uses_top_k_or_p=is_used), environ)
-    monkeypatch.setenv(vllm_backends.PLAIN_WARM_UP, environ[vllm_backends.PLAIN_WARM_UP])
+    monkeypatch.setenv(backends.PLAIN_WARM_UP, environ[backends.PLAIN_WARM_UP])
     monkeypatch.setattr(params, "for_sampler_warmup", params.for_sampler_warmup)  # This undoes the plug-in afterwards.
-    vllm_backends.avoid_missing_compiler()
+    backends.avoid_missing_compiler()
     warm_up = params.for_sampler_warmup()
     assert (warm_up.top_k > 0, warm_up.top_p < 1) == (is_used, is_used) and warm_up.logprobs
 

@@ -82,7 +82,7 @@ def test_job_uses_its_own_cluster_if_the_stored_one_has_ended(tmp_path, head, ad
     ],
 )
 def test_export_of_a_gpu_run_fits_this_machine(tmp_path, address, monkeypatch, num_gpus, overrides, layout):
-    def report_plan(config, purpose):
+    def report_plan(config, purpose, trains):
         plan = resources.make_plan(config, with_samplers=False, with_voters=False)
         raise InterruptedError(f"{config.cluster.address}: {plan.num_ranks} on {plan.device}")
 

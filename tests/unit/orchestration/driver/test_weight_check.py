@@ -38,9 +38,12 @@ class Rig:
     def _score_on(self, *_):
         return self.sampler_scores, {} if self.sampler_scores else {"s0": "out of memory"}
 
-    def run(self, step, *differences, movement=0.0, **options):
+    def run(self, step, *differences, movement=0.0, decoding=0.0, **options):
         self.learner_scores = FIRST - movement
-        self.sampler_scores = {f"s{number}": self.learner_scores + one for number, one in enumerate(differences)}
+        self.sampler_scores = {
+            f"s{number}": weight_check.SamplerScores(self.learner_scores + one, decoding)
+            for number, one in enumerate(differences)
+        }
         self.check.score_learner()
         self.check.verify(step, **options)
 
@@ -54,6 +57,16 @@ def rig(tmp_path, monkeypatch):
 def test_garbage_after_the_first_sync_is_a_device_failure(rig, difference):
     with pytest.raises(WeightSyncError, match="Sampler s1 does not compute") as raised:
         rig().run(0, 0.03, difference, is_first_sync=True)
+    assert raised.value.kind is FailureKind.DEVICE
+
+
+@pytest.mark.parametrize("difference", [0.4, math.nan])
+@pytest.mark.parametrize("step", [0, 5])
+def test_wrong_decode_passes_are_a_device_failure(rig, difference, step):
+    made = rig()
+    made.run(0, 0.03, decoding=0.25, is_first_sync=True)
+    with pytest.raises(WeightSyncError, match="Sampler s0 generates with other probabilities") as raised:
+        made.run(step, 0.03, decoding=difference)
     assert raised.value.kind is FailureKind.DEVICE
 
 

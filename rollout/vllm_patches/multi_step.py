@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from vllm.config import CUDAGraphMode
 from vllm.forward_context import set_forward_context
+from vllm.model_executor.models.interfaces import requires_raw_input_tokens
 from vllm.v1.outputs import AsyncModelRunnerOutput, LogprobsLists
 from vllm.v1.worker.gpu import model_runner
 
@@ -85,7 +86,7 @@ class MultiStepRunner:
         tables, slots = runner.prepare_attn(batch)
         cache = runner.kv_cache_config
         attention = runner.model_state.prepare_attn(batch, mode, tables, slots, runner.attn_groups, cache)
-        own_inputs = runner.model_state.prepare_inputs(batch, runner.req_states)  # This also fills a graph's buffers.
+        inputs = self._model_inputs()  # This also fills a graph's buffers.
         if mode == CUDAGraphMode.FULL:
             return runner.cudagraph_manager.run_fullgraph(self._graph)
         with set_forward_context(
@@ -95,8 +96,21 @@ class MultiStepRunner:
             slot_mapping=model_runner.build_slot_mappings_by_layer(slots, cache),
             is_padding=batch.is_padding,
         ):
-            inputs = {"input_ids": batch.input_ids, "positions": batch.positions, **own_inputs}
-            return runner.model(**{"inputs_embeds": None, "intermediate_tensors": None, **inputs})
+            return runner.model(**inputs)
+
+    def _model_inputs(self) -> dict[str, Any]:
+        runner, batch = self._runner, self._batch
+        inputs = {
+            "input_ids": batch.input_ids,
+            "positions": batch.positions,
+            "inputs_embeds": None,
+            "intermediate_tensors": None,
+        }
+        if runner.uses_inputs_embeds:  # A model with a vision tower takes embeddings, also for text.
+            inputs["inputs_embeds"] = runner.model_state.prepare_inputs_embeds({}, batch, runner.req_states)
+            if not requires_raw_input_tokens(runner.model):
+                inputs["input_ids"] = None
+        return {**inputs, **runner.model_state.prepare_inputs(batch, runner.req_states)}
 
 
 class _JoinedOutput(AsyncModelRunnerOutput):
