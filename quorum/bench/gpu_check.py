@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
+import math
 import os
 import sys
 import time
@@ -101,7 +102,7 @@ def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse
         EXIT_UNFINISHED if time ran out, EXIT_MISSED if a stage failed or missed a required value, otherwise EXIT_MET.
     """
     entries, unfinished = read_entries(options.out), []
-    end = time.monotonic() + (options.budget or float("inf"))
+    end = time.monotonic() + (options.budget or math.inf)
     stage_options = StageOptions(options.device, options.tiny, options.model, options.data)
     logs = (options.logs or options.out.with_suffix(".logs")).absolute()
     for name in names:
@@ -111,7 +112,9 @@ def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse
         if entry and not options.again and is_held(entry, stage_place, options):
             print(f"{name}: already has a result in {options.out}", flush=True)
             continue
-        if why := stage.obstacle(place["device"], place["gpus"]):
+        is_too_long = stage.usual_seconds > (options.budget or math.inf)
+        for_budget = f"needs a --budget of {stage.usual_seconds:.0f} s" if is_too_long else ""
+        if why := stage.obstacle(place["device"], place["gpus"]) or for_budget:
             if entry and entry.get("figures"):  # Keep a result from another machine.
                 continue
             entry = {"outcome": "skipped", "why": why}

@@ -39,13 +39,14 @@ _TOY_RUN = (
     *("rollout.prompts_per_step=16", "voting.equivalence=exact", "evaluation.data=[]"),
     *("report.tensorboard=false", "report.audit=false"),
 )
-_TOY_ON_GPU = (
-    *("cluster.colocate=true", "rollout.dtype=bfloat16", "learner.precision=bfloat16"),
+SMALL_ENGINE = (
+    *("rollout.dtype=bfloat16", "learner.precision=bfloat16"),
     "rollout.engine.options.gpu_memory_utilization=0.05",
     f"rollout.engine.options.kv_cache_memory_bytes={2**28}",
     # The engine starts three times. Other stages test compilation and CUDA graphs, which slow down each start.
     "rollout.engine.options.enforce_eager=true",
 )
+"""The overrides with which the toy model trains in bfloat16 and needs little of a GPU."""
 
 
 def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
@@ -79,7 +80,8 @@ def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
 
 def toy_settings(device: str) -> list[str]:
     """Return the overrides that turn the preset `guessing` into a short test run on one device."""
-    return [*_TOY_RUN, f"cluster.device={device}", *(_TOY_ON_GPU if device == "cuda" else ())]
+    on_gpu = ("cluster.colocate=true", *SMALL_ENGINE) if device == "cuda" else ()
+    return [*_TOY_RUN, f"cluster.device={device}", *on_gpu]
 
 
 def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
@@ -130,11 +132,15 @@ class Saboteur:
 
 
 def _kill_engine(sampler: SamplerHandle) -> None:
+    assert sampler.info is not None
+    kill_children(sampler.info.pid)
+
+
+def kill_children(sampler_pid: int) -> None:
     """Simulate a CUDA error or an out-of-memory kill: end a sampler's vLLM processes, but not its Ray actor."""
     import psutil
 
-    assert sampler.info is not None
-    for process in psutil.Process(sampler.info.pid).children(recursive=True):
+    for process in psutil.Process(sampler_pid).children(recursive=True):
         with suppress(psutil.NoSuchProcess):
             process.kill()
 

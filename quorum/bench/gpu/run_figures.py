@@ -102,9 +102,14 @@ def speed_figures(rows: Sequence[Row]) -> dict[str, float]:
     return figures | {name: mean_of(metric) for name, metric in measured.items()}
 
 
+def failed_kernels(log: str) -> list[str]:
+    """Return the names of the learner's kernels that failed their check, given the text of a run's log."""
+    return sorted(set(_KERNEL_FALLBACK.findall(log)))
+
+
 def fast_path_figures(config: RunConfig, log: str) -> Figures:
     """Return which of the fast GPU paths a run used, from its final configuration and the text of its log."""
-    fallbacks = sorted(set(_KERNEL_FALLBACK.findall(log)))
+    fallbacks = failed_kernels(log)
     kernels = "".join(_KERNELS_IN_USE.findall(log)[-1:])
     return {
         "cuda_graphs_enabled": not config.rollout.engine.options.get("enforce_eager"),

@@ -15,6 +15,7 @@ from typing import Any
 from ..harness import folder
 from ..results import Figures
 from .beside_trl import beside_default_trl, beside_tuned_trl, quorum_steps
+from .cluster import train_on_cluster
 from .eight_gpus import NUM_GPUS, train_on_eight_gpus
 from .engine_rates import engine_rate, engine_start, fp8_cache, invariant_rate
 from .faults import recover_large_model, recover_toy_model
@@ -88,6 +89,19 @@ STAGES = {
         (*_RECOVERS, _GAP_OF_A_LARGER_RUN, "num_checked_tensors >= 1"),
         usual_seconds=120.0,
         is_default=True,
+    ),
+    "cluster": Stage(
+        "Ray jobs with two ranks: one is scaled, loses an engine and is resumed, and one has the default layout",
+        train_on_cluster,
+        (
+            *(*_RECOVERS, _GAP_OF_A_LARGER_RUN, "num_checked_tensors >= 1", "num_gradient_checks >= 2"),
+            *("num_transport_warnings <= 0", f"default_{_GAP_OF_A_LARGER_RUN}", "default_unplanned_restarts <= 0"),
+            *("num_failed_kernels <= 0", "default_num_failed_kernels <= 0"),
+            *("default_num_ranks >= 2", "default_num_gradient_checks >= 1", "default_num_exported_weight_files >= 1"),
+        ),
+        usual_seconds=500.0,
+        is_default=True,
+        reads_inputs=True,
     ),
     "beside-trl": Stage(
         "speedup over tuned TRL, for whole steps of Qwen2.5-1.5B on 64 x 16 completions with four updates",

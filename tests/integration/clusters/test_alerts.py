@@ -15,8 +15,9 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
+from quorum.bench.gpu.ray_nodes import free_port
 from quorum.orchestration.records.run_dir import read_info
-from tests.support.integration.job_cluster import free_port, job_cluster, repository
+from tests.support.integration.job_cluster import job_cluster, repository
 from tests.support.integration.run_helpers import ROOT, SIMULATED
 
 pytestmark = [

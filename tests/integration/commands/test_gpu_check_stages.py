@@ -11,15 +11,17 @@ from typing import Any
 
 import pytest
 
+from quorum.bench.gpu.stage import is_met
+from quorum.bench.gpu.stages import STAGES
 from tests.support.integration.run_helpers import ROOT
 
-pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
 def figures_of(stage: str, folder: Path) -> dict[str, Any]:
     options = ["--device=cpu", "--tiny", f"--only={stage}", f"--out={folder / 'result.json'}"]
     env = os.environ | {"XDG_CACHE_HOME": str(folder / "cache")}
-    subprocess.run([sys.executable, "-m", "quorum.bench.gpu_check", *options], cwd=ROOT, env=env, timeout=560)
+    subprocess.run([sys.executable, "-m", "quorum.bench.gpu_check", *options], cwd=ROOT, env=env, timeout=1150)
     entry = json.loads((folder / "result.json").read_text())["stages"][stage]
     assert entry["outcome"] == "passed", entry["output_tail"]
     return entry["figures"]
@@ -38,15 +40,27 @@ def test_recovery_stops_resumes_and_loses_one_sampler(tmp_path: Path) -> None:
     assert (figures["killed_samplers"], figures["unplanned_restarts"]) == (1, 0)
 
 
-def test_both_trainers_are_timed_and_quorum_saves_no_checkpoint(tmp_path: Path) -> None:
-    figures = figures_of("beside-trl", tmp_path)
+def test_cluster_meets_its_bounds_on_cpus(tmp_path: Path) -> None:
+    figures = figures_of("cluster", tmp_path)
+    assert [bound for bound in STAGES["cluster"].bounds if not is_met(bound, figures)] == []
+
+
+@pytest.mark.parametrize(("stage", "updates"), [("beside-trl", 4), ("8b-beside-trl", 1)])
+def test_both_trainers_are_timed_and_quorum_saves_no_checkpoint(tmp_path: Path, stage: str, updates: int) -> None:
+    figures = figures_of(stage, tmp_path)
+    assert (figures["trl_updates"], figures["num_updates"]) == (updates, 3 * updates)
     assert figures["over_trl"] == pytest.approx(figures["trl_step_seconds"] / figures["step_seconds"])
     assert figures["trl_rollout_seconds"] + figures["trl_learn_seconds"] < figures["trl_step_seconds"]
     assert figures["tokens"] == 32 * figures["completion_tokens_mean"]
     assert figures["trl_tokens"] == 32 * figures["trl_completion_tokens_mean"]
-    assert "checkpoint: after" not in (tmp_path / "result.logs/beside-trl/quorum.log").read_text()
+    assert "checkpoint: after" not in (tmp_path / f"result.logs/{stage}/quorum.log").read_text()
 
 
 def test_engine_rate_times_the_sampler_and_plain_vllm(tmp_path: Path) -> None:
     figures = figures_of("engine-rate", tmp_path)
     assert figures["over_vllm"] == pytest.approx(figures["tokens_per_second"] / figures["vllm_tokens_per_second"])
+
+
+def test_engine_start_times_each_way_to_start(tmp_path: Path) -> None:
+    figures = figures_of("engine-start", tmp_path)
+    assert len(figures) == 6 and min(figures.values()) > 0

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest import mock
 
+from quorum.bench.gpu.ray_nodes import LOOPBACK_ENV
 from quorum.orchestration.cluster.cluster import keeping_loopback
 from quorum.rollout import watchdog
 from quorum.telemetry import disable_in_ray
@@ -21,8 +22,6 @@ from quorum.telemetry import disable_in_ray
 START_SECONDS, CHANGE_SECONDS, STOP_SECONDS = 60.0, 30.0, 40.0
 OBJECT_STORE_BYTES = 80 << 20
 """Object store size of each node. Ray's minimum is 75 MiB."""
-LOOPBACK_ENV = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
-"""Keeps Ray from replacing 127.0.0.1 with the machine's network address, also on Linux."""
 CLIENT_ENV = {"RAY_AUTH_MODE": "token", "RAY_ENABLE_AUTO_CONNECT": "0", **LOOPBACK_ENV}
 _hosted: dict[str, Any] = {}
 """The cluster and its nodes by ID. Used only in the hosting process."""

@@ -180,6 +180,11 @@ def test_stage_times_out_and_is_not_recorded_if_the_budget_interrupts_it(tmp_pat
     assert stages(tmp_path)["hang"]["outcome"] == "timed out"
 
 
+def test_stage_that_no_call_could_finish_is_skipped(tmp_path: Path, check: Check) -> None:
+    assert check("hang", "--budget=0.5") == 0
+    assert stages(tmp_path)["hang"]["why"] == "needs a --budget of 1 s"
+
+
 def test_unrelated_file_is_not_overwritten(tmp_path: Path, check: Check) -> None:
     (tmp_path / "r.json").write_text("[1]")
     with pytest.raises(DataError, match="r.json"):
@@ -285,7 +290,7 @@ def test_eight_gpu_stage_has_the_layout_that_auto_chooses_for_qwen3_8b(tmp_path:
     machine = Machine.of(Hardware(gpus=8, gpu_bytes=81559 * 2**20, device=DEVICES["h100"]))
     chosen = []
     stage = ("srt", eight_gpus.SHORTENED, eight_gpus.OVERRIDES)
-    for preset, sizes, overrides in ((None, eight_gpus.QWEN3_8B, ["rollout.max_completion_tokens=32768"]), stage):
+    for preset, sizes, overrides in ((None, PUBLISHED["qwen3-8b"], ["rollout.max_completion_tokens=32768"]), stage):
         transformers.AutoConfig.for_model(**sizes).save_pretrained(tmp_path / str(preset))
         run = resolve(
             preset,
