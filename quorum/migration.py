@@ -18,7 +18,7 @@ from .utils.trees import flattened
 if TYPE_CHECKING:
     import pyarrow as pa
 
-RULES = 12
+RULES = 13
 """The version of the rules by which prompts are rendered, answers are read and evaluations are graded.
 
 Raise it with every change that alters one of these results. It selects no code. A run stores it as `readers` in

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from .answers.plain_text import text_form, unstyled
+from quorum.registry import built_in_name
+from quorum.text.choice_sets import named_choices, with_standard_labels
+
 from .extract import BoundExtractor
+from .extractors.stated_choices import complete_choices
 from .grading import GroundTruth
 
+_READ_STATEMENTS = ("auto", "choice", "final_answer", "chain")
+"""The extractors that read "the answer is"."""
 
-def as_label(answer: str) -> str:
-    """Return an answer as the labels of choices are written.
 
-    Example:
-        >>> as_label("(b)"), as_label("b")
-        ('B', 'B')
-    """
-    return unstyled(answer).upper()
+def read_choices(text: str, answer: str | None, choices: Mapping[str, str], extract: BoundExtractor) -> str | None:
+    """Return the `answer` that was extracted from a completion, or the labels of all choices that it names."""
+    if built_in_name("extractor", extract.name) in _READ_STATEMENTS:
+        answer = complete_choices(text, answer, choices)
+    return answer and with_standard_labels(answer, choices)
 
 
 def label_of(answer: str, choices: Mapping[str, str]) -> str | None:
@@ -28,27 +31,26 @@ def label_of(answer: str, choices: Mapping[str, str]) -> str | None:
         >>> [label_of(answer, {"A": "b", "B": "wren"}) for answer in ("(b)", "B. wren", "A. wren", "b")]
         ['B', 'B', None, None]
     """
-    text = unstyled(answer)
-    if text.islower() and text in map(unstyled, choices.values()):
-        return None
-    first, _, rest = text.partition(" ")
-    label = as_label(first)
-    if label not in choices:
-        return None
-    is_quoted = first.endswith(tuple(".):")) and text_form(rest) == text_form(choices[label])
-    return label if is_quoted or not rest else None
+    labels = named_choices(answer, choices)
+    return labels[0] if len(labels) == 1 else None
 
 
 def choice_texts(choices: Mapping[str, str]) -> dict[str, str]:
-    """Return the choices that an answer can name by their text. A text such as "A" is read as a label."""
-    return {label: text for label, text in choices.items() if text and as_label(text) not in choices}
+    """Return the choices that an answer can name by their text. A text such as "A" is read as a label.
+
+    If a numbered list has one of its numbers as a text, no number can be told from a label, so no text is returned.
+    """
+    labels = dict.fromkeys(choices, "")
+    texts = {label: text for label, text in choices.items() if text and label_of(text, labels) is None}
+    has_ambiguous_number = any(text.isdigit() and text in choices for text in choices.values())
+    return {} if has_ambiguous_number else texts
 
 
 def other_names(reference: str, choices: Mapping[str, str], extract: BoundExtractor) -> list[str]:
     """Return the text of the choice whose label is the ground truth, or the label of the choice whose text it is."""
     texts = choice_texts(choices)
-    if label := label_of(reference, choices):
-        return [label, texts[label]] if label in texts else [label]
+    if labels := named_choices(reference, choices):
+        return [texts[labels[0]]] if len(labels) == 1 and labels[0] in texts else []
     truth = GroundTruth(reference, extract)
-    labels = [label for label, text in texts.items() if truth.matches(text)]
-    return labels if len(labels) == 1 else []
+    matching = [label for label, text in texts.items() if truth.matches(text)]
+    return matching if len(matching) == 1 else []

@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence, Set
+from copy import copy
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import partial
@@ -27,13 +28,15 @@ from quorum.configs.schema import Plugin
 from quorum.configs.validation import choose
 from quorum.errors import DataError
 from quorum.registry import Entry, Options, Registry, declare_built_ins
+from quorum.text.literals import read_literal
 from quorum.types import Outcome
 
 from .answers.ambiguity import as_negative, find_false_matches, find_products
-from .answers.amounts import Amount, has_value_in_words, read_amount
+from .answers.amounts import Amount, read_amount
+from .answers.kinds import Kind, compare_literals, compared_text, differ_in_case, is_literal, kind_of
 from .answers.mathematics import is_comparable
 from .answers.numeric import numbers_equal, numeric_value
-from .answers.plain_text import is_code, is_only_words, text_form
+from .answers.plain_text import is_code
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
 from .answers.sql_execution import RESULT, Database, database_file, find_database, split_order
@@ -44,7 +47,7 @@ from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
 _PLAIN_NUMBER = re.compile(
-    r"-?(?:(?:0|[1-9][0-9]{0,7})(?:\.[0-9]{1,6}|/[1-9][0-9]{0,7})?|\\[dt]?frac(?:\{[1-9][0-9]{0,7}\}){2})"
+    r"-?(?:0[0-9]{1,14}|(?:0|[1-9][0-9]{0,7})(?:\.[0-9]{1,6}|/[1-9][0-9]{0,7})?|\\[dt]?frac(?:\{[1-9][0-9]{0,7}\}){2})"
 )
 """Matches a short integer, decimal or fraction, which has only one reading."""
 _NONE: frozenset[tuple[int, int]] = frozenset()
@@ -108,6 +111,10 @@ class Equivalence:
         Raises:
             DataError: A needed column is missing, or names a file that cannot be used.
         """
+        return self
+
+    def respecting_case(self, letters: str) -> Equivalence:
+        """Return the equivalence for a prompt that uses both cases of these lowercase `letters` as variables."""
         return self
 
     def key(self, answer: str) -> str | None:
@@ -233,6 +240,12 @@ class MathVerify(Equivalence):
     check = "quorum.voting.answers.comparison:check"
     """The "module:function" path of the function that tests, in a worker process, whether an answer can be parsed."""
     equal = "quorum.voting.answers.comparison:equal"
+    _cased = ""
+
+    def respecting_case(self, letters: str) -> Equivalence:
+        made = copy(self)
+        made._cased = letters
+        return made
 
     def key(self, answer: str) -> str | None:
         return _key(answer, ignore_case=self._options.ignore_case)
@@ -240,10 +253,13 @@ class MathVerify(Equivalence):
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         """Compare the normalized answers with math-verify. Answers too expensive to evaluate are compared as text."""
         short = [i for i, key in enumerate(keys) if len(key) <= self._options.max_answer_characters]
+        short = [i for i in short if not is_literal(keys[i])]
         comparable = [i for i in short if is_comparable(keys[i])]
         found = (yield from self._compare_amounts(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
         forms = {i: layout_free_key(keys[i]) for i in sorted({*short}.difference(comparable))}
-        return replace(found, pairs=found.pairs | _pairs_with_equal_forms(forms))
+        pairs = found.pairs | _pairs_with_equal_forms(forms)
+        apart = {(i, j) for i, j in pairs if differ_in_case(keys[i], keys[j], self._cased)}
+        return replace(found, pairs=pairs - apart, apart=found.apart | apart)
 
     def _needs_rewriting(self, key: str) -> bool:
         """Return whether an amount without a scale word must be rewritten in plain notation to be compared."""
@@ -290,7 +306,7 @@ class MathVerify(Equivalence):
 
 
 class Value(MathVerify):
-    """Compares answers with math-verify, except for words, codes, dates and the order of a list.
+    """Compares each answer in the way of its kind: as a Python value, with math-verify or as text.
 
     math-verify alone reads "AB" as a product and "1, 2" as a set, so it would equate them with "BA" and "2, 1".
     """
@@ -299,26 +315,29 @@ class Value(MathVerify):
 
     def key(self, answer: str) -> str | None:
         key = super().key(answer)
-        return key and as_negative(key)
+        return key and (key if is_literal(key) else as_negative(key))
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         found = yield from super().relate(keys)
         limit = self._options.max_answer_characters
-        forms = {i: key if key.isdigit() or len(key) > limit else text_form(key) for i, key in enumerate(keys)}
-        alike = _pairs_with_equal_forms(forms)
-        if alike <= found.pairs:
+        forms = {i: key if key.isdigit() or len(key) > limit else compared_text(key) for i, key in enumerate(keys)}
+        literals = compare_literals(keys)
+        unequal = {pair for pair, is_equal in literals.items() if not is_equal}
+        alike = _pairs_with_equal_forms(forms).union(literals) - unequal
+        pairs = (found.pairs | alike) - unequal
+        if pairs == found.pairs:
             return found
-        pairs = found.pairs | alike
         return replace(found, pairs=pairs, apart=found.apart - alike | conflicting_pairs(pairs))
 
     def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         """Compare plain numbers in this process, unless rounding could matter. The workers take seconds to start."""
         values = {i: numeric_value(keys[i]) for i in comparable if _PLAIN_NUMBER.fullmatch(keys[i])}
         numbers = {i: Fraction(value) for i, value in values.items() if value is not None}
-        others = [i for i in comparable if i not in numbers and not (is_code(keys[i]) or has_value_in_words(keys[i]))]
+        kinds = {i: kind_of(keys[i]) for i in comparable if i not in numbers}
+        others = [i for i, kind in kinds.items() if kind is not Kind.TEXT]
         rounding = Fraction(2, 10**self._options.float_rounding)
         gaps = (high - low for low, high in consecutive(sorted(set(numbers.values()))))
-        has_formula = not all(is_only_words(keys[i]) for i in others)
+        has_formula = Kind.MATHEMATICS in kinds.values()
         if has_formula or any(gap < rounding for gap in gaps):
             return (yield from super()._compare_in_workers(keys, sorted([*numbers, *others])))
         return Relation((Outcome.ANSWERED,) * len(keys), _pairs_with_equal_forms(numbers))
@@ -333,7 +352,7 @@ class Value(MathVerify):
         """Compare words only with formulas, because "ab" equals "a*b" but not "ba"."""
         compared = set[int]().union(*pairs)
         numbers = {i for i in compared if _PLAIN_NUMBER.fullmatch(keys[i])}
-        words = {i for i in compared - numbers if is_only_words(keys[i])}
+        words = {i for i in compared - numbers if kind_of(keys[i]) is Kind.WORDS}
         plain = numbers | words
         return [pair for pair in pairs if words.isdisjoint(pair) or not plain.issuperset(pair)] if words else pairs
 
@@ -550,6 +569,9 @@ def make_equivalence(plugin: Plugin) -> Equivalence:
 
 
 def _key(answer: str, *, ignore_case: bool = False) -> str | None:
+    literal = read_literal(answer)
+    if literal and not literal.may_be_mathematics:
+        return literal.text.casefold() if ignore_case else literal.text
     return normalize(to_halfwidth(answer), ignore_case=ignore_case) or None
 
 

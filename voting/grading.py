@@ -12,16 +12,16 @@ from functools import lru_cache
 
 from .answers.ambiguity import as_negative, find_false_matches
 from .answers.amounts import read_amount
-from .answers.ground_truth import matches_ground_truth
+from .answers.ground_truth import is_spreadsheet_number, matches_ground_truth
+from .answers.kinds import compare_literals, is_literal, unquoted
 from .answers.numeric import MAX_CHARACTERS
-from .answers.plain_text import unstyled
+from .answers.plain_text import TRUTH_VALUES, unstyled
 from .answers.spelling import to_halfwidth
 from .answers.wording import normalize, without_initial_capital
 from .extract import BoundExtractor
 
 _STATEMENTS = ("The answer is {}.", "\\boxed{{{}}}", "<answer>{}</answer>")
 """The ways in which a completion can state the ground truth. An extractor may rewrite it differently in each."""
-_TRUTH_VALUES = {"yes": "true", "true": "true", "no": "false", "false": "false"}
 _CHOICE_WITH_TEXT = re.compile(r"\(?([A-Z])[.):] (?!.*(?<!\w)[A-Z][.)](?: |\Z))(?!or |and )\S.*")
 _PADDING = re.compile(r"\A([-+]?)0+(?=[0-9]+(?:\.[0-9]+)?\Z)")
 _MEASURE = re.compile(r"(-?[1-9][0-9]*(?:\.[0-9]+)?) ?(?:\^ ?(?:\\circ|\{\\circ\})|°|\\?%)")
@@ -47,11 +47,18 @@ class GroundTruth:
         """Store the ground truth. `reads_amounts` accepts each reading of a local notation, such as "70.000"."""
         self.text = text
         self._amount = read_amount(normalize(text)) if reads_amounts else None
-        forms = _extracted_forms(text, extract)
+        self._is_literal = is_literal(text) and not is_spreadsheet_number(text)
+        forms = set() if self._is_literal else _extracted_forms(text, extract)
         self._extracted = set(map(_standard_form, forms))
 
     def matches(self, answer: str) -> bool:
         """Return whether an extracted answer states this ground truth."""
+        if (is_equal := compare_literals([self.text, answer]).get((0, 1))) is not None:
+            return is_equal
+        if self._is_literal:
+            return unquoted(self.text) == answer
+        if is_literal(answer):
+            return (content := unquoted(answer)) is not None and self.matches(content)
         if matches_ground_truth(self.text, answer):
             return True
         given = _standard_form(answer)
@@ -106,8 +113,8 @@ def _standard_form(text: str) -> str:
     if len(text) > MAX_CHARACTERS:
         return text
     text = _unstyled(text)
-    if text.lower() in _TRUTH_VALUES:
-        return _TRUTH_VALUES[text.lower()]
+    if text.lower() in TRUTH_VALUES:
+        return TRUTH_VALUES[text.lower()]
     return _PADDING.sub(r"\1", without_initial_capital(text))
 
 

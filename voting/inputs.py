@@ -12,6 +12,7 @@ import numpy as np
 from quorum.configs.reward_sections import LABEL_PARAMETERS
 from quorum.errors import ConfigError
 from quorum.text.choice_lists import listed_choices
+from quorum.text.letter_case import letters_in_both_cases
 from quorum.types import (
     Completion,
     Message,
@@ -45,7 +46,7 @@ def with_prompts(
         turns = () if isinstance(prompt, str) else tuple(Message(role=m["role"], content=m["content"]) for m in prompt)
         text = prompt if isinstance(prompt, str) else "\n".join(turn.content for turn in turns)
         question = next((turn.content for turn in reversed(turns) if turn.role == "user"), text)
-        declared = group.declared._replace(choices=listed_choices(question))
+        declared = group.declared._replace(choices=listed_choices(question), cased=letters_in_both_cases(question))
         made.append(replace(group, prompt_text=text, messages=turns, declared=declared))
     return made
 

@@ -16,10 +16,12 @@ from itertools import combinations
 from math import comb
 from typing import Literal, NamedTuple
 
+from quorum.text.choice_sets import with_standard_labels
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
 
+from .answers.kinds import is_literal
 from .answers.wording import layout_free_key
-from .choices import choice_texts, label_of
+from .choices import choice_texts, label_of, read_choices
 from .equivalence import Equivalence, Raw, Relation, Value, outcome_of
 from .extract import BoundExtractor
 from .extractors.parts import last_part
@@ -71,16 +73,19 @@ def tally(
     """
     jury, extract = jury or Jury(""), extract.for_prompt(group.columns, group.declared)
     voters = [*group.completions, *(completion for other in jury.groups for completion in other.completions)]
-    answers, outcomes, ineligible = yield from read_answers(voters, extract, truncated)
-    labels: list[str | None] = [label.answer for label in jury.revealed]
+    choices = votable_choices(group.declared.choices, extract, equivalence)
+    answers, outcomes, ineligible = yield from read_answers(voters, extract, truncated, choices)
+    labels: list[str | None] = [with_standard_labels(label.answer, choices) for label in jury.revealed]
     if extract.is_canonical:
         equivalence = Raw()
         given = [Finished(one.answer, "stop") for one in jury.revealed]
         labels = (yield from read_answers(given, extract, truncated)).answers
     equivalence = equivalence.for_prompt(group.columns)
-    label_keys = [equivalence.key(label) for label in labels if label]
+    if group.declared.cased:
+        equivalence = equivalence.respecting_case(group.declared.cased)
+    label_keys = [label if is_literal(label) else equivalence.key(label) for label in labels if label]
     as_truth = partial(GroundTruth, extract=extract, reads_amounts=isinstance(equivalence, Value))
-    texts = _choice_keys(group.declared.choices, answers + labels, equivalence)
+    texts = _choice_keys(choices, answers + labels, equivalence)
     made = yield from cluster(
         group.group_id,
         answers + labels,
@@ -97,9 +102,14 @@ def tally(
     return replace(made, advice=advice) if advice else made
 
 
+def votable_choices(choices: Mapping[str, str], extract: BoundExtractor, equivalence: Equivalence) -> Mapping[str, str]:
+    """Return a prompt's choices, or none if its answers are records, classes or texts that count as they stand."""
+    return {} if extract.is_canonical or isinstance(equivalence, Raw) else choices
+
+
 def _choice_keys(choices: Mapping[str, str], answers: Sequence[str | None], equivalence: Equivalence) -> dict[str, str]:
     """Return the normalized text of each choice by its label, or nothing if no answer can join a label."""
-    if not choices or isinstance(equivalence, Raw):
+    if not choices:
         return {}
     spellings = set(filter(None, answers))
     labels = {label_of(answer, choices) for answer in spellings} - {None}
@@ -135,13 +145,17 @@ def ineligible_of_finished(
 
 
 def read_answers(
-    completions: Sequence[Completion | Finished], extract: BoundExtractor, truncated: Literal["abstain", "vote"]
+    completions: Sequence[Completion | Finished],
+    extract: BoundExtractor,
+    truncated: Literal["abstain", "vote"],
+    choices: Mapping[str, str] | None = None,
 ) -> Steps[Readings]:
     """Extract the answer of each completion. Return the answers (None if missing) and a status for each completion.
 
     The status is ANSWERED if the extractor ran successfully, even if it found no answer. It is STOPPED if generation
     was aborted because the vote was already decided. `truncated` says whether an answer is extracted from a completion
-    that hit the length limit. The answers are not yet normalized.
+    that hit the length limit. An answer that names the prompt's `choices` becomes their labels. Other answers are not
+    yet normalized.
     """
     answers: list[str | None] = [None] * len(completions)
     ineligible: list[str | None] = [None] * len(completions)
@@ -175,7 +189,18 @@ def read_answers(
                     answers[i], ineligible[i] = result.value
                 else:
                     outcomes[i] = Outcome.ERROR
-    return Readings(answers, outcomes, ineligible)
+    found = Readings(answers, outcomes, ineligible)
+    return _with_choices(found, completions, choices, extract) if choices else found
+
+
+def _with_choices(
+    found: Readings, completions: Sequence[Completion | Finished], choices: Mapping[str, str], extract: BoundExtractor
+) -> Readings:
+    answers = list(found.answers)
+    for i, completion in enumerate(completions):
+        if found.outcomes[i] is Outcome.ANSWERED and found.ineligible[i] is None:
+            answers[i] = read_choices(completion.text, answers[i], choices, extract)
+    return found._replace(answers=answers)
 
 
 def cluster(
@@ -219,6 +244,7 @@ def cluster(
     counts = Counter(key for key in keys if key is not None)
     distinct = sorted(counts)
     relation = yield from _compare_keys(equivalence, distinct, counts)
+    relation = yield from _with_last_parts(relation, distinct, equivalence, counts)
     same_choices = yield from _group_by_choice(choices or {}, distinct, equivalence, counts)
     for members in same_choices:
         relation = _as_one_answer(members, distinct, relation)
@@ -254,6 +280,22 @@ def cluster(
     )
 
 
+def _with_last_parts(
+    relation: Relation, keys: Sequence[str], equivalence: Equivalence, counts: Counter[str]
+) -> Steps[Relation]:
+    """Let a single value join an answer that ends in it. Answers that differ in an earlier part stay apart."""
+    ends = {i: equivalence.key(end) or end for i, key in enumerate(keys) if (end := last_part(key)) != key}
+    if not ends or len(ends) == len(keys) or equivalence.is_by_key:
+        return relation
+    singles = {key: i for i, key in enumerate(keys) if i not in ends}
+    compared = sorted({*singles, *ends.values()})
+    found = yield from _compare_keys(equivalence, compared, counts)
+    equal = {frozenset((compared[i], compared[j])) for i, j in found.pairs} | {frozenset([key]) for key in compared}
+    joined = {(min(i, j), max(i, j)) for i, end in ends.items() for key, j in singles.items() if {end, key} in equal}
+    apart = set(combinations(ends, 2)) - relation.pairs
+    return replace(relation, pairs=relation.pairs | joined, apart=relation.apart - joined | apart)
+
+
 def _find_statements(
     truths: Sequence[GroundTruth], keys: Collection[str], equivalence: Equivalence, counts: Counter[str]
 ) -> Steps[list[set[str]]]:
@@ -276,7 +318,7 @@ def _find_right(
 def _group_by_choice(
     choices: Mapping[str, GroundTruth], keys: Sequence[str], equivalence: Equivalence, counts: Counter[str]
 ) -> Steps[list[set[str]]]:
-    """Return the normalized answers that name each choice.
+    """Return the normalized answers that name each choice, for the choices that some answer names by their text.
 
     An answer that equals several choices names the one that it repeats literally, or else none.
     """
@@ -292,7 +334,8 @@ def _group_by_choice(
         if len(labels) > 1:
             labels = [label for label in labels if layout_free_key(texts[label]) == layout_free_key(key)]
         named[key] = labels[0] if len(labels) == 1 else None
-    return [{key for key in keys if named[key] == label} for label in choices]
+    by_text = {named[key] for key in others}
+    return [{key for key in keys if named[key] == label} for label in choices if label in by_text]
 
 
 def _as_one_answer(members: Set[str], distinct: Sequence[str], relation: Relation) -> Relation:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import DataSource
 from quorum.errors import DataError
+from quorum.text.choice_sets import join_labels, named_choices
 
 from ..sources.cells import cell_text, decode_cell, squeeze
 from ..sources.choices import LEADING_LABEL, SCORED_COLUMNS, Choices, choice_scores, find_choices
@@ -106,9 +107,17 @@ def _select(row: ChoiceRow, reading: str) -> tuple[int, ...]:
     value = row.cell if row.cell in row.choices.texts else decode_cell(row.cell)
     if set(row.choices.columns) & set(SCORED_COLUMNS) and (scores := choice_scores(value)):
         value = [text for text, score in scores.items() if score == max(scores.values())]
+    if reading == _LABEL and isinstance(value, str) and _by_label(row, value) is None:
+        value = _several_labels(row, value) or value
     is_several = isinstance(value, list | tuple) and cell_text(value) not in row.choices.texts
     found = [_READINGS[reading](row, item) for item in (value if is_several else [value])]
     return () if None in found else tuple(index for index in found if index is not None)
+
+
+def _several_labels(row: ChoiceRow, text: str) -> tuple[str, ...]:
+    """Return the labels in a cell such as "AC" or "A, C", or none if it holds something else."""
+    labels = row.choices.keys or row.labels or row.choices.letters
+    return named_choices(text, dict(zip(labels, row.choices.texts, strict=True)))
 
 
 def _preferred_readings(row: ChoiceRow) -> tuple[str, ...]:
@@ -155,9 +164,14 @@ def choice_answers(rows: Mapping[str, ChoiceRow], class_names: Sequence[str] = (
 
 
 def _accepted(row: ChoiceRow, indices: Sequence[int], reading: str) -> tuple[str, ...]:
-    """Return the labels and texts of the correct choices. The form that the model is likely to write comes first."""
+    """Return the labels and texts of the correct choices. The form that the model is likely to write comes first.
+
+    Several choices form one answer, unless the data set scores each choice separately.
+    """
     texts = [row.choices.texts[index] for index in indices]
     labels = row.labels or (row.choices.letters if reading == _LABEL else ())
+    if len(set(texts)) > 1 and not set(row.choices.columns) & set(SCORED_COLUMNS):
+        return (join_labels((labels or row.choices.texts)[index] for index in sorted(set(indices))),)
     if not labels:
         return tuple(texts)
     correct = [label for label, text in zip(labels, row.choices.texts, strict=True) if text in texts]

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from quorum.configs.schema import DataSource, VotingSection
 from quorum.configs.sections import Ramp, changed
 from quorum.errors import DataError, join_names
+from quorum.text.literals import read_literal
 from quorum.types import RevealedLabel
 
 from ..sources.columns import (
@@ -34,6 +35,7 @@ from ..sources.columns import (
     top_level,
 )
 from ..sources.conversation import parsed
+from ..sources.declarations import DeclarationReader
 from ..sources.identity import ANSWER_COLUMN, resolved, row_ids, source_identities
 from ..sources.rows import SAMPLE_ROWS, read_rows, source_format
 from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
@@ -41,6 +43,7 @@ from .answer_kinds import AnswerKind, allowed_calls, answer_kind, reads_only_sho
 from .choice_answers import ChoiceRow, choice_answers, has_choices, read_choices
 from .class_names import class_answers, class_names
 from .fallback_answers import with_fallback_answers
+from .list_answers import holds_values, join_listed_choices, with_literal
 
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
 """Required columns of a label table written by `quorum label`."""
@@ -217,13 +220,14 @@ def load_references(
     identities = source_identities(sources)
     for given, identity in zip(sources, identities, strict=True):
         answers |= _read_answers(resolved(given), identity, voting, keeps_unreadable)
-    if any(answers.values()) and len(sources) == 1:
-        return References(answers)
-    others = with_fallback_answers(sources, voting.columns if voting else ())
+    has_answers = any(answers.values()) and len(sources) == 1
+    others = sources if has_answers else with_fallback_answers(sources, voting.columns if voting else ())
     for given, other, identity in zip(sources, others, identities, strict=True):
         if other != given:
             with suppress(DataError):  # The user did not ask for these columns, so they must not stop a run.
                 answers |= _read_answers(resolved(other), identity, voting, keeps_unreadable)
+    if voting is None or answer_kind(voting) is AnswerKind.SHORT:
+        answers |= join_listed_choices(answers, DeclarationReader(sources).get)
     return References(answers)
 
 
@@ -248,14 +252,21 @@ def _read_answers(
     found: dict[str, tuple[str, ...]] = {}
     located: dict[_Place, str] = {}
     skipped: list[_Place] = []
+    literals: dict[_Place, str] = {}
     for row in chain([first], rows):
         if (value := first_answer(row.values, names)) is not None:
             if accepted := named[key] if (key := row_key(row, source)) in named else read(value):
                 place = _Place(row.where, tuple(row_ids(row, source, identity)))
                 found |= dict.fromkeys(place.prompt_ids, accepted)
                 located[place] = accepted[0]
+                is_short_text = kind is AnswerKind.SHORT and key not in named and isinstance(value, str)
+                literals |= {place: value.strip()} if is_short_text and read_literal(value) else {}
         elif any(isinstance(cell := lookup(row.values, name), str) and cell.strip() for name in names):
             skipped.append(_Place(row.where))
+    are_values = holds_values(literals.values())
+    for place, literal in literals.items():
+        found |= {one: with_literal(found[one], literal, is_value=are_values) for one in place.prompt_ids}
+    located = {place: answer for place, answer in located.items() if not (are_values and place in literals)}
     if len(located) > 1 and all(answer.lower() == "none" for answer in located.values()):
         skipped += located
         located.clear()

@@ -8,6 +8,7 @@ from contextlib import suppress
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.errors import DataError
 from quorum.text.choice_lists import listed_choices
+from quorum.text.letter_case import letters_in_both_cases
 from quorum.text.response_templates import parameter_schemas
 from quorum.types import Declarations
 
@@ -22,13 +23,15 @@ _NOTHING = Declarations()
 
 def read_declarations(row: Row, source: DataSource, question: Question) -> Declarations:
     """Return the choices and tools of a row's `question`. Raises DataError if its tool definitions are invalid."""
+    text = user_text(question.asked)
     if question.choices and question.labels:
         choices = dict(zip(question.labels, question.choices.texts, strict=True))
     else:
-        choices = listed_choices(user_text(question.asked))
+        choices = listed_choices(text)
     cell = lookup(row.values, source.columns.tools) if source.columns.tools else MISSING
     tools = {} if cell is MISSING else parameter_schemas(read_tools(cell, row.where))
-    return Declarations(choices, tools) if choices or tools else _NOTHING
+    declared = Declarations(choices, tools, letters_in_both_cases(text))
+    return declared if any(declared) else _NOTHING
 
 
 class DeclarationReader:

@@ -162,6 +162,8 @@ class Declarations(NamedTuple):
     """The text of each choice, by the label under which the model sees it."""
     tools: Mapping[str, Mapping[str, Any]] = {}
     """The JSON Schema of each parameter, by tool name and parameter name."""
+    cased: str = ""
+    """The lowercase letters that the question uses in both cases, as for the radii R and r."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

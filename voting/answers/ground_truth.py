@@ -59,6 +59,12 @@ def matches_ground_truth(reference: str, answer: str) -> bool:
     return expected == given != "" and (currency == given_currency or not currency or not given_currency)
 
 
+def is_spreadsheet_number(reference: str) -> bool:
+    """Return whether ground truth is a number in the double quotes with which a spreadsheet keeps it as text."""
+    quoted = _SPREADSHEET_TEXT.fullmatch(reference)
+    return quoted is not None and numeric_value("".join(quoted.groups(""))) is not None
+
+
 def _plain_spelling(text: str) -> str:
     """Write a fraction as "1/2", a truth value in lower case, and a code such as "'007" without spreadsheet quotes."""
     if (quoted := _SPREADSHEET_TEXT.fullmatch(text)) and LEADING_ZERO.match(code := "".join(quoted.groups(""))):

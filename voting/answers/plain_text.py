@@ -6,9 +6,10 @@ import re
 from functools import lru_cache
 
 from .numeric import numeric_value
+from .reading import without_article
 from .spelling import respell
 from .units import WORDS, split_unit
-from .wording import normalize, without_initial_capital
+from .wording import FUNCTION_OF_NUMBER, normalize, without_initial_capital
 
 _STYLE = re.compile(r"\\(?:boxed|text|(?:text|math)(?:bf|rm|it))\s*\{([^{}]*)\}")
 _ENCLOSED = re.compile(r"""(\*\*|["`])([^*"`]*[^\W\d][^*"`]*)\1""")
@@ -20,12 +21,12 @@ _SYMBOL = re.compile(r"[0-9\\=+*^_<>|]")
 _OPERATOR_IN_WORDS = re.compile(r"[-/!(\[]")
 _WORD = re.compile(r"[^\W\d_]{3}")
 _CODE = re.compile(
-    r"0[0-9]+|(?:[0-9.]+|[A-Z]{2,})(?:-[0-9.]+)+|[A-Z](?:-[A-Z]){2,}|(?=.*[A-Za-z][0-9])[A-Za-z0-9-]+"
+    r"(?:[0-9.]+|[A-Z]{2,})(?:-[0-9.]+)+|[A-Z](?:-[A-Z]){2,}|(?=.*[A-Za-z][0-9])[A-Za-z0-9-]+"
     r"|[0-9]+([./])[0-9]+(?:\1[0-9]+)+|(?:[0-9]+[ -])?[A-Z][a-z]{2}[ -][0-9][0-9 ,-]*"
-    r"|(?!(?:sqrt|log|exp|(?:arc)?(?:sin|cos|tan)h?|cot|sec|csc) )[A-Za-z]{3,} [0-9]+"
+    r"|[A-Za-z]{3,} [0-9]+"
 )
-"""Matches a code, a range or a date, such as "007", "555-0199", "A-C-B", "H2O", "top 3", "1.5-2" or "3/4/2020"."""
-_ARTICLES = ("a", "an", "the")
+"""Matches a code, a range or a date, such as "555-0199", "A-C-B", "H2O", "top 3", "1.5-2" or "3/4/2020"."""
+TRUTH_VALUES = {"yes": "true", "true": "true", "no": "false", "false": "false"}
 
 
 def unstyled(text: str) -> str:
@@ -58,10 +59,10 @@ def text_form(answer: str) -> str:
     text = without_initial_capital(unstyled(answer.replace(r"\mu", "\u03bc")))
     if not any(map(str.isdigit, text)):  # After a number, case tells "MeV" from "meV".
         text = " ".join(map(without_initial_capital, text.split(" ")))
-        first, _, rest = text.partition(" ")
-        has_article = first in _ARTICLES and _WORD.match(rest) and is_only_words(rest)
-        text = rest if has_article else text
+        rest = without_article(text)
+        text = rest if _WORD.match(rest) and is_only_words(rest) else text
         text = WORDS["synonyms"].get(text.lower(), text)
+        text = TRUTH_VALUES.get(text.lower(), text)
     return _OPTIONAL_SPACE.sub("", text)
 
 
@@ -70,14 +71,14 @@ def is_code(answer: str) -> bool:
     """Return whether an answer is a code, a range or a date, whose digits must not be evaluated.
 
     Example:
-        >>> [is_code(text) for text in ("007", "2024-01-05", "B12", "6-5i", "1/2", "1E5")]
-        [True, True, True, False, False, False]
+        >>> [is_code(text) for text in ("2024-01-05", "B12", "log2", "6-5i", "1/2", "1E5")]
+        [True, True, False, False, False, False]
     """
     text = unstyled(answer).replace("\u2013", "-")
     if "-" in text[1:]:  # A range may have a unit, as in "10-12 hours".
         text, _ = split_unit(respell(text.replace("\\$", "").replace("$", "")))
     text = "-".join(map(str.strip, text.split("-")))
-    return _CODE.fullmatch(text) is not None and (text.isdigit() or numeric_value(text) is None)
+    return _CODE.fullmatch(text) is not None and not FUNCTION_OF_NUMBER.search(text) and numeric_value(text) is None
 
 
 @lru_cache(maxsize=4096)

@@ -34,7 +34,10 @@ _LONG_WORD = re.compile(r"(?<![A-Za-z\\])(?!prime(?![A-Za-z]))[A-Za-z]{4}|[^\W\d
 _FIGURE = re.compile(r"\\(?:angle|triangle|overrightarrow|widehat)\s*\{?\s*[A-Z]{2,}\s*\}?")
 _IGNORED = re.compile(r"""(?<![0-9])[.,]|[.,](?![0-9])|[\s;:!?"'`{}$~]+|\\(?![A-Za-z])|\\text(?![A-Za-z])""")
 _SPACE = re.compile(r"\s+")
-_ARTICLE = re.compile(r"(?:an?|the) (?=\w)")
+_ARTICLE = re.compile(
+    r"\A(?!a(?: (?:positive|negative|plus|minus|major|minor|sharp|flat|natural))+\Z)(?:an?|the) (?=\w)"
+)
+"""Matches a leading article. The "A" of a blood type, a grade or a musical key is a name."""
 _CHOICE = re.compile(r"(?:\\text\{\s*)?(?:(?:option|choice)\s+)?\(?\s*([A-Ja-j])\s*\)?[.:)]*\s*\}?", re.IGNORECASE)
 _CHOICE_AND_CONTENT = re.compile(
     r"(?:\\text\{\s*\(([A-J])\)[.:]?\s*\}\s*|\(([A-J])\)[.:]?\s+|([A-J])[.)]\s+)"
@@ -78,7 +81,12 @@ def words_key(text: str) -> str:
         ('ellipse', 'no solution', 'at least 3.5')
     """
     key = _SPACE.sub(" ", _IGNORED.sub(" ", text)).strip().casefold()
-    return _ARTICLE.sub("", key, count=1) if _ARTICLE.match(key) else key
+    return without_article(key)
+
+
+def without_article(words: str) -> str:
+    """Remove the lowercase article with which a phrase begins."""
+    return _ARTICLE.sub("", words)
 
 
 def choice_letter(text: str) -> str | None:

@@ -288,6 +288,11 @@ _CONSTANT_WITH_INDEX = re.compile(
 # The parser would read these names as constants, such as Euler's e. They are replaced with rare symbols that it reads
 # as variables.
 _LETTERS_FOR_CONSTANTS = {"e": r"\varsigma", "E": r"\omicron", r"\gamma": r"\mho", r"\Gamma": r"\wp"}
+FUNCTION_OF_NUMBER = re.compile(
+    r"(?<![A-Za-z\\])(sqrt|log|ln|exp|(?:arc)?(?:sin|cos|tan)h?|cot|sec|csc) ?([0-9]+(?:\.[0-9]+)?)"
+)
+"""Matches a function's name without a backslash before a number, as in "log2"."""
+_LOGARITHM_WITH_BASE = re.compile(r"(?<![A-Za-z\\])log([0-9]+)(?= ?\(| [0-9A-Za-z]\b)")
 _NEGATIVE_POWER = re.compile(r"\^-([0-9]+)")
 _UNION = re.compile(r"(?<=[)\]])\s*U\s*(?=[(\[])")
 _SYNONYMS: dict[str, str] = WORDS["synonyms"]
@@ -340,6 +345,7 @@ def standardize_wording(answer: str) -> str:
     if words in _SYNONYMS:
         return _SYNONYMS[words]
     text = _TEXT_INFINITY.sub(r"\\infty ", text)
+    text = FUNCTION_OF_NUMBER.sub(_with_backslash, _LOGARITHM_WITH_BASE.sub(r"\\log_{\1}", text))
     text = normalize_numerals(merge_compound_units(_move_currency_after(text)))
     text = _UNION.sub(r" \\cup ", _NEGATIVE_POWER.sub(r"^{-\1}", text))
     text = _OR.sub(", ", _TIMES_TEN.sub(r"\1 \\times ", text))
@@ -366,6 +372,11 @@ def layout_free_key(answer: str) -> str:
     while (shorter := _BRACKETS_IN_BRACES.sub(r"{\1}", text)) != text:
         text = shorter
     return text
+
+
+def _with_backslash(call: re.Match[str]) -> str:
+    name, number = call.groups()
+    return rf"\sqrt{{{number}}}" if name == "sqrt" else rf"\{name} {number}"
 
 
 def _move_currency_after(text: str) -> str:

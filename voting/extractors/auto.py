@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 
 from quorum.registry import Options
+from quorum.text.literals import read_literal
 
 from ..answers.spelling import to_halfwidth
 from ..ineligible import NOTHING
@@ -86,7 +87,7 @@ _NO_VALUE = (
 )
 _ASIDE = r"(?: to [^\n.:]{1,80}?(?=[\s*_])| \([^()\n]{1,40}\))?[\s*_\]】]*+"
 _COLON = r"[:：=]|—|-(?= )"
-_STATED = re.compile(
+STATED = re.compile(
     rf"(?i)(?<![a-z0-9-])(?=\w)(?<!find the )(?<!get the )(?<!this )"
     rf"(?:{phrase('answer')}{_ASIDE}(?:{phrase('answer_is')}{_NO_VALUE}|{_COLON})"
     rf"|{phrase('answer_elsewhere')}(?:】[:：]?"
@@ -119,6 +120,8 @@ _WORD = re.compile(r"(?<![^\W\d_])(?!(?:sin|cos|tan|cot|sec|csc|ln|log|exp|sqrt|
 _SYMBOL = re.compile(r"[a-z]\(|[πθ√∞≤≥≠∪∈±]")
 _VERB = re.compile(r" (?:is|are|was|were|has|have|had|will|would|should|can|could|must|does|do|did|may|might) ")
 _DIGIT = re.compile("[0-9]")
+_QUOTED_AMOUNT = re.compile(r"[-$€£]?[0-9][0-9.,/]*%?(?: [a-z]+)?\.?|\(?[A-J](?:[.)](?: .*)?)?")
+"""Matches an amount or a choice, which prose may put in double quotes."""
 _OPENS = re.compile(r"(?:for|to|if|when|after|given|in|with|since) ", re.IGNORECASE)
 """Matches the first word of an introductory clause, as in "after the discount, it costs 8"."""
 _MAX_ANSWER_SPACES = 4
@@ -325,6 +328,7 @@ def _try_formats(text: str) -> str | None:
         _read_json_field,
         _read_tags,
         _read_box,
+        _read_final_literal,
         _read_around_structures,
         _read_gsm8k_line,
         _read_final_letter,
@@ -351,6 +355,26 @@ def _clean_answer(answer: str) -> str | None:
     return answer.replace(",", "") if "," in answer and IN_GROUPS.fullmatch(answer) else answer
 
 
+def _read_final_literal(text: str) -> str | None:
+    """Return the quoted string or the container that is the whole reply, or all that follows "the answer is".
+
+    A JSON record is left to the extractor `json`.
+    """
+    if not text.rstrip("`*.\n ").endswith(("'", '"', "]", ")", "}")):
+        return None
+    marker = last_match(STATED, text)
+    written = text[marker.end() if marker else 0 :].strip().removeprefix("**").strip()
+    literal = read_literal(written) or read_literal(written.rstrip(".*"))
+    if literal is None or literal.may_be_mathematics:
+        return None
+    is_container = not isinstance(literal.value, str)
+    is_record = is_container and ('{"' in written or (marker is None and ("{" in written or '"' in written)))
+    if is_record or _MONEY.fullmatch(written.strip("*.")):
+        return None
+    is_quoted_prose = '"' in written and isinstance(literal.value, str) and _QUOTED_AMOUNT.fullmatch(literal.value)
+    return str(literal.value) if is_quoted_prose else literal.text
+
+
 def _read_around_structures(text: str) -> str | None:
     """Return the final answer of a completion that contains a JSON record, a function call or an SQL query.
 
@@ -362,7 +386,7 @@ def _read_around_structures(text: str) -> str | None:
     before, after = text[: min(one.start for one in found)], text[max(one.end for one in found) :]
     if answer := _read_gsm8k_line(after) or _read_stated(after) or _read_answer_field(text, found):
         return answer
-    if (marker := last_match(_STATED, before)) is None:
+    if (marker := last_match(STATED, before)) is None:
         return ""
     statement = statement_at(before, marker.end()).strip(" *$")
     return statement if _PLAIN_VALUE.fullmatch(statement) else ""
@@ -414,6 +438,8 @@ def _read_tags(text: str) -> str | None:
 
 def _tag_content(content: str) -> str:
     """Return the result of a calculation, the content of a box, or else `content` itself."""
+    if read_literal(content):
+        return content
     calculated = _CALCULATED.fullmatch(content)
     return calculated[1] if calculated else extract_boxed(content) or content
 
@@ -456,9 +482,9 @@ def _read_gsm8k_line(text: str) -> str | None:
 
 def _read_stated(text: str) -> str | None:
     """Return the value after the last "answer is", "Answer:" or answer heading."""
-    marker = last_match(_STATED, text)
+    marker = last_match(STATED, text)
     if marker and not text[marker.end() :].strip(" *_:\n"):  # The text was cut off while repeating the answer.
-        marker = last_match(_STATED, text[: marker.start()])
+        marker = last_match(STATED, text[: marker.start()])
     if marker is None or _WORKED.match(text, marker.end()):
         return None
     if symbols := _SYMBOLS.match(text, marker.end()):

@@ -9,8 +9,9 @@ import re
 from collections import deque
 
 from quorum.registry import Options
+from quorum.text.literals import read_literal
 
-from .parts import count_parts, join_parts
+from .parts import count_parts, join_parts, without_unit
 from .reply import after_thinking, around_reasoning
 
 # `last_match` searches about this many characters at the end of a text before it searches the whole text.
@@ -68,6 +69,8 @@ _JOINS = re.compile(r"[,;&\u3001\uff0c\u548c\u4e0e]|and|[$=}].*(?:or|\u6216)", r
 
 A bare "or" does not match, because the second box is then often a correction of the first.
 """
+_UNIT_AFTER_BOX = re.compile(r"[\s}$]*+(?:\\\))? ?(?:[^\W\d]|[%°]|\\(?:text|mathrm|[,%; ]))")
+_ALTERNATIVE = re.compile(r"\bor\b|或")
 _NAME = re.compile(r"\\?([A-Za-z]+)(?:_\{?\w\}?)?\s*=\s*\Z")
 """Matches the variable assignment before a box, such as "x =", and captures the variable."""
 _CODE = re.compile(
@@ -162,9 +165,12 @@ def _join_box_list(text: str, start: int, last: str) -> tuple[int, str]:
     `start` is the position of the last box in `text`, and `last` is the content of that box. Return the position of the
     list's first box, and the answer.
     """
+    has_unit = _UNIT_AFTER_BOX.match(text, text.find(last, start) + len(last)) is not None
     contents, names = [last], [_NAME.search(text, max(0, start - 20), start)]
     while last and len(contents) < _MAX_BOXES and (before := _last_box(text, start)) is not None:
         between = text[before[1] : start]
+        if has_unit and not _BETWEEN.fullmatch(between) and not _ALTERNATIVE.search(between):
+            between = without_unit(between)
         if not before[2] or not _BETWEEN.fullmatch(between) or not _JOINS.search(between):
             break
         start = before[0]
@@ -180,7 +186,7 @@ def _join_box_list(text: str, start: int, last: str) -> tuple[int, str]:
 def _strip_outer_braces(content: str) -> str:
     r"""Strip one extra pair of braces around the content of a box, so that `\boxed{{7}}` gives "7"."""
     is_held = content.startswith("{") and closing_brace(BRACE_OR_ESCAPE, content, 1) == len(content) - 1
-    return content[1:-1].strip() if is_held else content
+    return content[1:-1].strip() if is_held and not read_literal(content) else content
 
 
 def _last_box(text: str, end: int) -> tuple[int, int, str | None] | None:

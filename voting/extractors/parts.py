@@ -17,6 +17,8 @@ _NAME = re.compile(
     r"((?:(?!\. )[^\n,;])+?)(?: is| are|:|=)\s*"
 )
 """Matches the text between two boxes if it only names the second one, in the same sentence or list."""
+_UNIT = re.compile(r"(?: ?(?!(?:and|while|is|was)\b)[^\s,;.]{1,20}+){1,3}(?=[,;]|[ .]*\n| (?:and|while) )")
+"""Matches up to three words that end a clause."""
 _CORRECTION = re.compile(r"(?i)\b(?:wait|actual(?:ly)?|correct(?:ion|ed)?|but|no|not|or)\b")
 _NOT_A_NAME = re.compile(
     r"(?i)\b(?:so|thus|therefore|hence|then|step|total|result|answer|final|revised|updated?|check|method|attempt)\b"
@@ -55,12 +57,21 @@ def _part_numbers(text: str) -> set[str]:
 
 def _names_other_part(between: str, earlier: str) -> bool:
     """Return whether the text `between` two boxes gives the second another name than `earlier` gives the first."""
-    found = _NAME.fullmatch(between) if len(between) <= _MAX_NAME_CHARACTERS else None
+    if len(between) > _MAX_NAME_CHARACTERS:
+        return False
+    found = _NAME.fullmatch(between) or _NAME.fullmatch(without_unit(between))
     if found is None or _CORRECTION.search(found[1]) or _NOT_A_NAME.search(found[1]):
         return False
     before_box = earlier.rstrip().lower()
     earlier_name = before_box.removesuffix(" is").removesuffix(" are").rstrip(" :=")
     return earlier_name != before_box and not earlier_name.endswith((found[1].strip().lower(), *_WHOLE_ANSWERS))
+
+
+def without_unit(between: str) -> str:
+    """Remove the first box's unit from the text between two boxes, so that " m and " gives " and "."""
+    unit = _UNIT.match(between)
+    is_unit = unit and not _CORRECTION.search(unit[0]) and not _NOT_A_NAME.search(unit[0])
+    return between[unit.end() :] if unit and is_unit else between
 
 
 def join_parts(parts: Sequence[str]) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from quorum.registry import Options
+from quorum.text.literals import JsonConstants
 from quorum.text.response_templates import (
     FORMATS,
     find_format,
@@ -56,7 +57,6 @@ _ATTEMPTED_CALL = re.compile(
 
 It does not match mathematics in a reply, such as `f(x) = 2x` or a LaTeX fraction.
 """
-_JSON_CONSTANTS = {"true": True, "false": False, "null": None}
 _SHORTEST_CALL = canonical_json({"name": "f", "arguments": {}})
 _MAX_CALLS = MAX_CHARACTERS // len(_SHORTEST_CALL)
 """An answer with more calls than this always exceeds `MAX_CHARACTERS`."""
@@ -107,7 +107,8 @@ def tool_call_advice(texts: Sequence[str], options: ToolCallOptions) -> str | No
 def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str | None:
     """Extract all function calls from a completion, and return them as a canonical JSON list.
 
-    If the completion has `<tool_call>` tags, the text outside them is ignored.
+    If the completion has `<tool_call>` tags, the text outside them is ignored. An argument that repeats its
+    declared default is left out.
 
     Returns:
         The calls, or None if there is no call or if any call is malformed or unfinished.
@@ -121,8 +122,9 @@ def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str 
     calls: list[str] = []
     size = 0
     try:
-        for call in _all_calls(_reply(text), options):
-            calls.append(canonical_json(call))
+        schemas = parameter_schemas(options.tools) if options else {}
+        for call in _all_calls(_reply(text), schemas):
+            calls.append(canonical_json(_without_defaults(call, schemas.get(call["name"], {}))))
             size += len(calls[-1])
             if size > MAX_CHARACTERS:
                 return None
@@ -151,14 +153,22 @@ def _reply(text: str) -> str:
     return parts.reply and parts.preamble + parts.reply
 
 
-def _all_calls(reply: str, options: ToolCallOptions | None) -> Iterator[Call]:
+def _without_defaults(call: Call, parameters: Mapping[str, Any]) -> Call:
+    """Remove the arguments that only repeat the default in their parameter's schema."""
+    declared = {name: one for name, one in parameters.items() if isinstance(one, Mapping) and "default" in one}
+    defaults = {name: canonical_json(parse_json(json.dumps(one["default"]))) for name, one in declared.items()}
+    given = call["arguments"].items()
+    kept = {name: value for name, value in given if name not in defaults or canonical_json(value) != defaults[name]}
+    return call | {"arguments": kept}
+
+
+def _all_calls(reply: str, schemas: Mapping[str, Mapping[str, Any]]) -> Iterator[Call]:
     """Yield each tool call in a reply, using the parser for its format."""
     if (name := find_format(reply)) and has_parser():
         # The parser reads the whole reply before it returns a call, which takes seconds for a long loop.
         num_calls = max(reply.count(opener) for opener in FORMATS[name].openers)
         if num_calls > _MAX_CALLS:
             raise ValueError(f"The text has {num_calls} tool calls, but an answer can hold at most {_MAX_CALLS}.")
-        schemas = parameter_schemas(options.tools) if options else {}
         yield from (_call(*call) for call in parse_calls(reply, name, schemas))
         return
     first, *tagged = reply.split("<tool_call>")
@@ -238,17 +248,10 @@ def _read_parameter_tags(text: str, name: str, position: int) -> tuple[list[Call
     return [_call(name, arguments)], position
 
 
-class _JsonConstants(ast.NodeTransformer):
-    """Replaces the names true, false and null, which models often write in Python-style calls, with their values."""
-
-    def visit_Name(self, node: ast.Name) -> ast.expr:
-        return ast.Constant(_JSON_CONSTANTS[node.id]) if node.id in _JSON_CONSTANTS else node
-
-
 def _python_call(node: ast.expr) -> Call:
     if not isinstance(node, ast.Call) or node.args or not isinstance(node.func, ast.Name | ast.Attribute):
         raise ValueError("A Python-style tool call must be a function name with keyword arguments.")
-    arguments = {keyword.arg: ast.literal_eval(_JsonConstants().visit(keyword.value)) for keyword in node.keywords}
+    arguments = {keyword.arg: ast.literal_eval(JsonConstants().visit(keyword.value)) for keyword in node.keywords}
     if None in arguments or len(arguments) < len(node.keywords):
         raise ValueError("A Python-style tool call must name each argument exactly once.")
     return _call(ast.unparse(node.func), parse_json(json.dumps(arguments)))

@@ -23,7 +23,7 @@ from ..equivalence import EQUIVALENCES, Equivalence, make_equivalence
 from ..extract import BoundExtractor
 from ..ineligible import count_ineligible, is_blocked
 from ..rules import make_rule
-from ..tally import Finished, ineligible_of_finished, read_answers
+from ..tally import Finished, ineligible_of_finished, read_answers, votable_choices
 from ..workers.job_runner import Steps
 
 
@@ -181,12 +181,13 @@ def is_decided(
     remaining = num_completions - len(whole)
     if remaining >= len(whole) and remaining:
         return False
-    answers, outcomes, ineligible = yield from read_answers(whole, extract, section.truncated)
+    choices = votable_choices(choices or {}, extract, equivalence)
+    answers, outcomes, ineligible = yield from read_answers(whole, extract, section.truncated, choices)
     if remaining and (Outcome.TIMED_OUT in outcomes or Outcome.ERROR in outcomes):
         return False
     normalize = str if extract.is_canonical else equivalence.key
     counts = Counter(key for answer in answers if answer is not None and (key := normalize(answer)) is not None)
-    if remaining and choices and not extract.is_canonical and not _are_distinct_labels(counts, choices):
+    if remaining and choices and not _are_distinct_labels(counts, choices):
         return False
     if remaining and counts:
         given = ineligible_of_finished(whole, ineligible).values()

@@ -19,11 +19,13 @@ from quorum.data.sources.declarations import DeclarationReader
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.registry import built_in_name
+from quorum.text.choice_sets import with_standard_labels
 from quorum.types import Declarations, RolloutGroup
+from quorum.voting.answers.kinds import differ_in_case
 from quorum.voting.answers.plain_text import unstyled
 from quorum.voting.answers.sql_execution import RESULT, has_expected_result
 from quorum.voting.api import Voting
-from quorum.voting.choices import as_label, other_names
+from quorum.voting.choices import other_names
 from quorum.voting.extract import extractor_of
 from quorum.voting.extractors.parts import last_part
 from quorum.voting.grading import GroundTruth
@@ -138,7 +140,9 @@ class Grader:
             For each prompt, whether each answer is correct. The entry is None if the prompt has no usable ground truth,
             for example because its record is malformed or its query fails.
         """
-        accepted = [(name, self._accepted(name, references, answers), answers) for name, references, answers in prompts]
+        accepted = [
+            (name, self._accepted(name, truths), self._named(name, answers)) for name, truths, answers in prompts
+        ]
         self._compare_batch(
             (self._extractors.get(name), reference, answers)
             for name, references, answers in accepted
@@ -160,22 +164,31 @@ class Grader:
         self.unusable_prompts.update(unusable)
         return verdicts
 
-    def _accepted(self, name: str, references: Sequence[str], answers: Sequence[str | None]) -> Sequence[str]:
+    def _accepted(self, name: str, references: Sequence[str]) -> Sequence[str]:
         """Return a prompt's short ground-truth answers that are not blank, with both names of each correct choice."""
         if self._kind(name) is not AnswerKind.SHORT:
             return references
         readable = [reference for reference in references if unstyled(reference)]
-        has_letter = any(one and len(as_label(one)) == 1 and as_label(one).isalpha() for one in {*readable, *answers})
-        if not has_letter or not (choices := self._declared(name).choices):
+        if not readable or not (choices := self._declared(name).choices):
             return readable
+        readable = [with_standard_labels(reference, choices) for reference in readable]
         extract = extractor_of(self._section, self._extractors.get(name))
         return [*readable, *(other for one in readable for other in other_names(one, choices, extract))]
 
+    def _named(self, name: str, answers: Sequence[str | None]) -> Sequence[str | None]:
+        """Return a prompt's answers, with those that name its choices written as the vote writes them."""
+        if self._kind(name) is not AnswerKind.SHORT or not (choices := self._declared(name).choices):
+            return answers
+        return [answer and with_standard_labels(answer, choices) for answer in answers]
+
+    def _is_right(self, name: str, reference: str, answer: str) -> bool:
+        is_equal = self._cache[self._extractors.get(name), reference, answer]
+        return is_equal and not differ_in_case(reference, answer, self._declared(name).cased)
+
     def _grade_prompt(self, name: str, references: Sequence[str], answers: Sequence[str | None]) -> list[bool] | None:
         if self._kind(name) in _COMPARED_BY_EQUIVALENCE:
-            extractor = self._extractors.get(name)
             verdicts = [
-                answer is not None and any(self._cache[extractor, reference, answer] for reference in references)
+                answer is not None and any(self._is_right(name, reference, answer) for reference in references)
                 for answer in answers
             ]
             return verdicts if references and answers else None

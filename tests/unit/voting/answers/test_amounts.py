@@ -63,6 +63,7 @@ CORRECTED = {
     "The force is 5 mN.": "5",
 }
 EQUAL = [
+    ("2", "002"),
     *(("18", one) for one in (r"18\text{ apples}", r"18\text{元}", "18 Äpfel", "18 m", "18 km/h", "₹18", "18°")),
     *(("2.5", one) for one in ("2,5", "2{,}5", r"2{,}5\,\mathrm{m}", "2,50 €", r"2.5\text{ cm}^2")),
     *(("70000", one) for one in ("7万", r"7\text{万ドル}", "70 mil", "70.000,00", "70'000", r"\$70\text{ thousand}")),
@@ -70,7 +71,7 @@ EQUAL = [
     *(("2,5", r"\frac{5}{2}"), ("12,5 %", r"12.5\%"), (r"\frac{1}{2}\text{ m}", "50 cm")),
 ]
 DIFFERENT = [
-    *(("2", one) for one in ("2 Millionen", "2 milyondur", "2 or more", "2以上", "2 ab", "2 thirds", "2B", "002")),
+    *(("2", one) for one in ("2 Millionen", "2 milyondur", "2 or more", "2以上", "2 ab", "2 thirds", "2B")),
     ("2", "2x"),
     *(("3 cats", "3 dogs"), ("3 кошки", "3 собаки"), ("5 Stunden", "5 Tage"), ("12 cm", "12 m"), ("5 mW", "5 MW")),
     *(
