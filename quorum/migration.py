@@ -118,8 +118,8 @@ REMOVED_SETTINGS = frozenset({"rollout.speculate", "run.auto", "voting.ineligibl
 """The settings that are dropped from stored records."""
 REMOVED_PRESETS = ("auto", "stable")
 """The presets that up to 0.9 held only a `run.dir`."""
-_REMOVED_OPTIONS = {"auto": "strict", "text": "skip_reasoning", "tool_call": "parser"}
-"""The option that is dropped from the stored settings of each extractor."""
+_REMOVED_OPTIONS = {"strict": "auto", "solution_tags": "auto", "skip_reasoning": "text", "parser": "tool_call"}
+"""The options that are dropped from stored settings, each with the extractor that had it."""
 _EXTRACTOR_OPTION = re.compile(r"(voting\.extractor(?:\.options\.of\.\d+)*)\.options\.(\w+)")
 
 _EXTRACTORS = ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
@@ -238,7 +238,7 @@ def _is_removed(name: str, stored: Record) -> bool:
         return name in REMOVED_SETTINGS
     place, option = found.groups()
     extractor = stored.get(f"{place}.name", stored.get(place))
-    return option in _REMOVED_OPTIONS.values() if extractor is None else _REMOVED_OPTIONS.get(extractor) == option
+    return option in _REMOVED_OPTIONS and extractor in (None, _REMOVED_OPTIONS[option])
 
 
 def has_other_rules(settings: Record, info: Record) -> bool:

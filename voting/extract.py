@@ -23,7 +23,7 @@ from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Declarations
 
 from .answers.comparison import is_no_answer
-from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
+from .extractors.auto import extract_auto, read_unmarked_record
 from .extractors.boxed import extract_boxed, extract_boxed_raw
 from .extractors.json_record import JsonOptions, extract_json, json_advice, read_empty_record
 from .extractors.label import LabelOptions, extract_label
@@ -235,7 +235,7 @@ def _is_linear_chain(options: ChainOptions) -> bool:
 
 
 EXTRACTORS: Registry = {
-    "auto": ExtractorEntry(extract_auto, AutoOptions, is_linear=True, ineligible=read_unmarked_record),
+    "auto": ExtractorEntry(extract_auto, is_linear=True, ineligible=read_unmarked_record),
     "boxed": ExtractorEntry(extract_boxed, is_linear=True),
     "boxed_raw": ExtractorEntry(extract_boxed_raw, is_linear=True, is_verbatim=True, allows_repetition=True),
     "answer_tags": ExtractorEntry(extract_answer_tags, TagOptions, is_linear=True),

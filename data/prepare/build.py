@@ -45,6 +45,7 @@ from ..sources.questions import part_cells, read_whole_question
 from ..sources.reasoning_gym_source import FAMILY_TASK, NUM_WRONG, PREFIX, generate_rows, has_wrong_answer
 from ..sources.rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
 from ..sources.split_names import KINDS
+from ..sources.tools import as_turn
 from .catalog import CATALOG, Generated, Origin, Recipe
 from .overlap import normalized
 from .write import Example, check_no_overwrite, content_keys, prepared_paths, rows_hash, write_prepared
@@ -402,7 +403,7 @@ def _as_text(asked: ParsedPrompt, suffix: str = "") -> str:
         messages = (*messages, Message(role="assistant", content=asked.begun))
     if len(messages) == 1 and messages[0].role == "user":
         return messages[0].content
-    return json.dumps([{"role": one.role, "content": one.content} for one in messages], ensure_ascii=False)
+    return json.dumps(list(map(as_turn, messages)), ensure_ascii=False, default=str)
 
 
 def suffixed(prompt: str, suffix: str) -> str:

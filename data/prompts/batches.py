@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -28,6 +29,9 @@ from .render import Remark, RenderedText, Renderer
 from .shared_format import SharedFormat
 from .table import SCHEMA
 
+_PLACEHOLDER = re.compile("<(image|video|audio)>")
+_MEDIA_WORDS = {"image": ("image", "img", "picture", "photo"), "video": ("video",), "audio": ("audio", "wav")}
+"""The words in the names of the columns that hold each medium."""
 MAX_CHARACTERS_PER_TOKEN = 32
 MIN_OVERSIZED_CHARACTERS = 100_000
 """A question with more characters than this, and than 32 per allowed token, is too long without being tokenized."""
@@ -135,6 +139,7 @@ class BatchRenderer:
     def _render(self, row: Row, setting: str, findings: Findings) -> _View:
         _check_text_only(row)
         question = read_whole_question(row, self.source, setting)
+        _check_placeholders(row, question.asked)
         findings.shown_columns.update(question.columns)
         findings.withheld_columns.update(question.withheld)
         asked = self._with_tools(question.asked, row, findings)
@@ -208,6 +213,19 @@ class BatchRenderer:
             }
             prompts.append(fields)
         return prompts
+
+
+def _check_placeholders(row: Row, asked: ParsedPrompt) -> None:
+    """Refuse a prompt that has a placeholder for the medium in another column. Without that column, it is text."""
+    for text in asked.question_texts(with_system=True):
+        for found in _PLACEHOLDER.finditer(text):
+            words = _MEDIA_WORDS[found[1]]
+            named = (name for name in row.columns if any(word in fold(name) for word in words))
+            if column := next((name for name in named if fold(name) not in PICTURE_COLUMNS), None):
+                raise DataError(
+                    f"{row.where}: the prompt has the placeholder {found[0]} for the column {column!r}, but only text "
+                    "is supported. Remove such rows. If the text alone is sufficient, remove the column instead."
+                )
 
 
 def _check_text_only(row: Row) -> None:

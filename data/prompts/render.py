@@ -20,7 +20,7 @@ from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError, one_line
 from quorum.migration import fixed_suffixes
 from quorum.text.reasoning import ALL_MARKERS
-from quorum.text.template_reasoning import reasoning_tokens, special_tokens_in
+from quorum.text.template_reasoning import special_tokens_in, tokens_before_answer
 from quorum.text.tokenizer import encode_texts
 from quorum.types import Int32Array, Message
 from quorum.utils.text_files import read_text
@@ -29,12 +29,13 @@ from ..ground_truth.answer_forms import adds_second_format, compatible_suffix
 from ..sources.conversation import (
     KNOWN_USER_TURN,
     ONE_TAG,
+    DetailedMessage,
     ParsedPrompt,
-    ToolMessage,
     restore_backslashes,
     validate_text,
 )
-from ..sources.tools import Tools, read_tool_fields
+from ..sources.tools import Tools, as_turn
+from .reasoning_check import check_reasoning
 from .shared_format import SharedFormat
 
 TEMPLATE_DATE = datetime(2024, 7, 26)
@@ -170,7 +171,8 @@ class ChatTemplate:
             if not re.search(rf"\b{re.escape(name)}\b", self.text)
         ]
         end = self._end_of_answer()
-        if end and self.end_token is None and not any(text.strip() and text.strip() in end for text in stop):
+        is_plain_text = special_token(self._tokenizer, end) is None
+        if end and is_plain_text and not any(text.strip() and text.strip() in end for text in stop):
             notes.append(
                 f"the chat template ends an answer with {end!r}, which is not a special token of this "
                 "model; add it to rollout.stop, or generation will not stop there"
@@ -201,13 +203,9 @@ class ChatTemplate:
     def render(self, messages: Sequence[Message], *, with_header: bool = True, tools: Tools = (), **more: bool) -> str:
         """Render a chat, followed by the generation prompt if `with_header` is set. Template errors propagate.
 
-        The tool calls in `messages` are rendered only if `tools` holds tool definitions. `more` holds further
-        arguments for transformers or the template.
+        `more` holds further arguments for transformers or the template.
         """
-        turns = [{"role": message.role, "content": message.content} for message in messages]
-        for turn, message in zip(turns, messages, strict=True):
-            if tools and isinstance(message, ToolMessage):
-                turn |= read_tool_fields(message.fields)
+        turns = list(map(as_turn, messages))
         arguments = self._arguments | more | ({"tools": list(tools)} if tools else {})
         if "strftime_now" in self.text:
             template = self._tokenizer.get_chat_template(arguments.get("chat_template"), arguments.get("tools"))
@@ -234,7 +232,7 @@ class ChatTemplate:
 
     def omitted_role(self, messages: Sequence[Message], tools: Tools) -> str | None:
         """Return the role of a turn that the template leaves out of a chat, or None if it shows all of them."""
-        shape = (bool(tools), *((type(turn), turn.role, bool(turn.content.strip())) for turn in messages))
+        shape = (bool(tools), *((_calls_tools(turn), turn.role, bool(turn.content.strip())) for turn in messages))
         if shape not in self._omitted:
             # The real texts would not do, because a template may trim or escape them, or remove earlier reasoning.
             turns = [replace(turn, content=f"{_ASKED}{place}x") for place, turn in enumerate(messages)]
@@ -312,11 +310,12 @@ class ChatTemplate:
     def end_token(self) -> int | None:
         """The ID of the special token with which the template ends an assistant turn, or None if it uses none."""
         first = special_token(self._tokenizer, self.signs.after_answer.strip(), at_start=True)
-        reasoning = reasoning_tokens(self._tokenizer, self._arguments.get("chat_template"))
-        if reasoning is None or first != reasoning.end:
+        inner = tokens_before_answer(self._tokenizer, self._arguments.get("chat_template"))
+        if first not in inner:
             return first
-        later = special_tokens_in(self._tokenizer, self.signs.after_answer)[1:]
-        return later[0] if later else None
+        return next(
+            (one for one in special_tokens_in(self._tokenizer, self.signs.after_answer) if one not in inner), None
+        )
 
 
 def embedded(template: str) -> str:
@@ -325,7 +324,7 @@ def embedded(template: str) -> str:
 
 
 def _calls_tools(turn: Message) -> bool:
-    return isinstance(turn, ToolMessage) and "tool_calls" in turn.fields
+    return isinstance(turn, DetailedMessage) and "tool_calls" in turn.fields
 
 
 def leading_text(tokenizer: Any, sample: str) -> str:
@@ -420,10 +419,12 @@ class Renderer:
             source: The data set of the prompts, which may have its own system prompt and prompt suffix.
 
         Raises:
-            DataError: `data.chat_template` is invalid.
+            DataError: `data.chat_template` is invalid, or the reasoning cannot be told from the answer.
         """
         self._tokenizer = tokenizer
         self.template = ChatTemplate(tokenizer, section, source) if uses_chat_template(tokenizer, section) else None
+        if self.template is not None:
+            check_reasoning(tokenizer, custom_template(section), stop)
         self._suffix, self._system = (text or "" for text in Instructions.of(section, source))
         self._last_prefill = ("", Prefill())
         self.end_token_ids = self._ends(stop)
@@ -457,7 +458,7 @@ class Renderer:
         rendered = rendered or self._render_turns(asked, where, extractor, found)
         if any(tool["function"]["name"] not in rendered.text for tool in asked.tools):
             found[Remark.TOOLS_IGNORED] = True
-        found[Remark.CALLS_LEFT_OUT] = not (asked.tools and self.template) and any(map(_calls_tools, asked.messages))
+        found[Remark.CALLS_LEFT_OUT] = self.template is None and any(map(_calls_tools, asked.messages))
         return rendered._replace(remarks=frozenset(remark for remark, applies in found.items() if applies))
 
     def _render_turns(
@@ -609,5 +610,5 @@ def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tup
             "Add a user turn, or set data.prompt_suffix to an empty string."
         )
     last = messages[users[-1]]
-    changed = Message(role=last.role, content=append_once(last.content, suffix))
+    changed = replace(last, content=append_once(last.content, suffix))
     return (*messages[: users[-1]], changed, *messages[users[-1] + 1 :])

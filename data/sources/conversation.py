@@ -41,11 +41,9 @@ KNOWN_USER_TURN = re.compile(
 ONE_TAG = re.compile(r"\s*<\w+>\s*")
 # An assistant turn that ends with such a tag has only begun its reasoning, so it cannot be a finished answer.
 _OPENS_REASONING = re.compile(r"<(?:think|thinking|reasoning|thought)>\s*\Z")
-_TOOL_KEYS = ("tool_calls", "tool_call_id", "name")
 _BROKEN = re.compile(r"""\s*\[?\s*\{(?=.*['"](role|from)['"]\s*:)(?=.*['"](content|value)['"]\s*:)""", re.DOTALL)
 _QUOTED_TWICE = ('\\"role\\"', '\\"from\\"')
 _QUOTED = ('"role"', "'role'", '"from"', "'from'")
-_PLACEHOLDERS = ("<image>", "<video>", "<audio>")
 _DAMAGED_LATEX = re.compile(
     r"\x07(?=lpha|ngle|pprox|st)|\x08(?=[a-z])|\x0b(?=ec\{|arphi|arepsilon|dots)|\x0c(?=(?:rac|orall|loor|lat)(?![a-z]))"
     r"|\t(?=(?:imes|heta|frac)(?![a-z])|ext(?:[a-z]{2})? ?\{)|\r(?=ight)"
@@ -57,11 +55,11 @@ _ADJACENT_RECORDS = re.compile(r"\}\s*\n\s*\{")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ToolMessage(Message):
-    """A chat turn that calls tools or returns a tool's result."""
+class DetailedMessage(Message):
+    """A chat turn that has more than a role and a text."""
 
     fields: Mapping[str, Any]
-    """Whichever of the fields `tool_calls`, `tool_call_id` and `name` the turn has in the data set."""
+    """The turn's other fields in the data set, such as `reasoning_content`, `tool_calls` and `name`."""
 
 
 class ParsedPrompt(NamedTuple):
@@ -167,7 +165,7 @@ def _begins_answer(last: Message, *, is_record: bool, is_continued: bool) -> boo
     `is_record` means that the data set stores complete conversations. `is_continued` means that the user asked for
     every final assistant turn to be continued.
     """
-    if last.role != "assistant" or isinstance(last, ToolMessage):
+    if last.role != "assistant" or (isinstance(last, DetailedMessage) and "tool_calls" in last.fields):
         return False
     opens_reasoning = not is_record and _OPENS_REASONING.search(last.content)
     return bool(is_continued or opens_reasoning or ONE_TAG.fullmatch(last.content))
@@ -228,9 +226,9 @@ def _message(turn: Any, where: str) -> Message:
         )
     role = turn[keys[0]].strip().lower()
     role = _ROLES.get(role, role)
-    if turn.get("tool_calls") or role == "tool":
-        return ToolMessage(role=role, content=content, fields={key: turn[key] for key in _TOOL_KEYS if turn.get(key)})
-    return Message(role=role, content=content)
+    others = {key: value for key, value in turn.items() if key not in (*keys, "role", "content")}
+    fields = {key: value for key, value in others.items() if value not in (None, "", [])}  # Parquet fills in nulls.
+    return DetailedMessage(role=role, content=content, fields=fields) if fields else Message(role=role, content=content)
 
 
 def _text_of(content: Any, where: str) -> str | None:
@@ -304,14 +302,9 @@ def restore_backslashes(text: str) -> str:
 def validate_text(text: str, where: str) -> str:
     """Return a prompt's text with accented letters in Unicode's composed form.
 
-    Raises DataError if the text contains a media placeholder such as "<image>", NUL bytes or invalid Unicode. `where`
-    is the row's location, for the error message.
+    Raises DataError if the text contains NUL bytes or invalid Unicode. `where` is the row's location, for the error
+    message.
     """
-    if (found := next((one for one in _PLACEHOLDERS if one in text), None)) is not None:
-        raise DataError(
-            f"{where}: the prompt has the placeholder {found} for an image or other media, but only text is supported. "
-            f"Remove such rows, or remove {found} from the text."
-        )
     text = text.rstrip("\0")  # fixed-width exports pad with NUL bytes
     if "\0" in text:
         raise DataError(

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorum.errors import DataError
+from quorum.types import Message
 
-from .conversation import parsed
+from .conversation import DetailedMessage, parsed
 
 Tools = tuple[Mapping[str, Any], ...]
 """Tool definitions, each of the form {"type": "function", "function": {"name": ..., "parameters": ...}}."""
@@ -41,14 +42,15 @@ def read_tools(value: Any, where: str) -> Tools:
     return tuple(tools)
 
 
-def read_tool_fields(turn: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a chat turn's tool fields, such as `tool_calls`, with the calls' arguments decoded from JSON text."""
-    fields = {name: _decode(value) if name == "tool_calls" else value for name, value in turn.items()}
+def as_turn(message: Message) -> dict[str, Any]:
+    """Return a chat turn with all its fields, and with the arguments of its tool calls decoded from JSON text."""
+    given = message.fields if isinstance(message, DetailedMessage) else {}
+    fields = {name: _decode(value) if name == "tool_calls" else value for name, value in given.items()}
     for call in fields["tool_calls"] if isinstance(fields.get("tool_calls"), list) else ():
         function = call.get("function", call) if isinstance(call, dict) else None
         if isinstance(function, dict) and "arguments" in function:
             function["arguments"] = _decode(function["arguments"])
-    return fields
+    return {"role": message.role, "content": message.content} | fields
 
 
 def _decode(value: Any) -> Any:

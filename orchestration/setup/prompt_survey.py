@@ -13,6 +13,7 @@ from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import QuorumError
 from quorum.text.reasoning import MARKERS, trailing_opening
+from quorum.text.template_reasoning import reasoning_format
 
 from .inputs import load_evaluation_prompts, load_run_prompts
 
@@ -38,6 +39,8 @@ def expects_thinking(config: RunConfig, prompts: PromptSet, tokenizer: Any) -> b
     if text.endswith(tuple(MARKERS.values())):  # A template turns thinking off with an empty reasoning block.
         return False
     template = str(tokenizer.chat_template) if config.data.chat_template == "auto" else ""
+    if template and (form := reasoning_format(tokenizer)):
+        return not form.begins_answer(text)
     return bool(trailing_opening(text)) or any(marker in template for marker in MARKERS)
 
 

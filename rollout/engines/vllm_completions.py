@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from quorum.text.reasoning import ALL_MARKERS
-from quorum.text.template_reasoning import reasoning_tokens
+from quorum.text.template_reasoning import reasoning_format
 from quorum.types import GroupRequest
 
 from ..stop_strings import text_until_stop
@@ -78,15 +78,21 @@ def completion_text(
         The completion's text, without any incomplete character at its end.
     """
     before = list(prompt_ids[-CONTEXT_TOKENS:])
-    prefix = _decode(tokenizer, before, kept)
+    form = reasoning_format(tokenizer)  # A model's own markers are rewritten before special tokens are removed.
+    decode = partial(_decode_all, tokenizer) if form else partial(_decode, tokenizer, kept=kept)
+    prefix = decode(before)
     text = ""
     # Some tokenizers also corrupt the characters before an incomplete one, so retry without the last tokens.
     for num_begun in range(min(MAX_BEGUN_TOKENS, len(token_ids)) + 1):
         whole_ids = list(token_ids[: len(token_ids) - num_begun])
-        whole = _decode(tokenizer, [*before, *whole_ids], kept)
-        text = whole[len(prefix) :] if whole.startswith(prefix) else _decode(tokenizer, whole_ids, kept)
+        whole = decode([*before, *whole_ids])
+        text = whole[len(prefix) :] if whole.startswith(prefix) else decode(whole_ids)
         if not text.endswith(INCOMPLETE):
             break
+    if form:
+        text = form.with_tags(text)
+        for name in _removed_names(tokenizer, kept):
+            text = text.replace(name, "")
     return text.rstrip(INCOMPLETE)
 
 
@@ -97,19 +103,7 @@ def _decode(tokenizer: Any, token_ids: list[int], kept: tuple[str, ...]) -> str:
         for index, token in enumerate(token_ids)
         if token not in left_out or _starts_marker(tokenizer, token_ids[index : index + MAX_MARKER_TOKENS])
     ]
-    text = _decode_all(tokenizer, token_ids)
-    for name, tag in _reasoning_tags(tokenizer).items():
-        text = text.replace(name, tag)
-    return text
-
-
-@lru_cache(maxsize=8)
-def _reasoning_tags(tokenizer: Any) -> dict[str, str]:
-    """Map a model's own tokens around its reasoning to the tags that the readers of a completion know."""
-    if (found := reasoning_tokens(tokenizer)) is None:
-        return {}
-    opening, closing = tokenizer.convert_ids_to_tokens([found.opening, found.answer_opening])
-    return {opening: "<think>", closing: "</think>"}
+    return _decode_all(tokenizer, token_ids)
 
 
 def _starts_marker(tokenizer: Any, token_ids: list[int]) -> bool:
@@ -139,7 +133,7 @@ def _left_out(tokenizer: Any, kept: tuple[str, ...]) -> frozenset[int]:
     named = {name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)} if special else set()
     opening = {name for name in special if len(name) > 1 and f"{name[0]}/{name[1:]}" in special}
     tags = (opening | {f"{name[0]}/{name[1:]}" for name in opening}) - named - BEGIN_AND_END
-    tags |= special.keys() & {*kept, *ALL_MARKERS, *_reasoning_tags(tokenizer)}
+    tags |= special.keys() & {*kept, *ALL_MARKERS}
     if "<|channel|>" in special:
         tags |= CHANNELS & special.keys() - named
     return frozenset(number for name, number in special.items() if name not in tags)

@@ -194,20 +194,13 @@ _NO_ANSWERS = frozenset(
 )
 
 
-class AutoOptions(Options):
-    """Options of the `auto` extractor."""
-
-    solution_tags: bool = True
-    """Whether `<solution>` tags mark the answer, as `<answer>` tags do."""
-
-
 @around_reasoning
 def extract_auto(text: str, options: Options | None = None) -> str | None:
     r"""Extract the final answer from a completion in any common format. Return None if the text is ambiguous.
 
     Args:
         text: The text of one completion.
-        options: The options, or None for their defaults.
+        options: Unused.
 
     Returns:
         The answer as written in a box, in tags or after "answer is". If the completion has only plain sentences, the
@@ -240,8 +233,7 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     asks = any(word in said for word in _QUESTION_MARKERS)  # This test is much faster than the regex search.
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
     first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _follows_bullet_list(said, at)), None)
-    read = _try_formats if isinstance(options, AutoOptions) and not options.solution_tags else _try_solution_tags
-    return (read(said[:first]) if first else None) or read(said)
+    return (_try_solution_tags(said[:first]) if first else None) or _try_solution_tags(said)
 
 
 @around_reasoning

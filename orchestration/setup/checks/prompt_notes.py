@@ -33,7 +33,7 @@ _REMARK_NOTES = {
     Remark.TOOLS_IGNORED: "have tool definitions that the model does not see, because no chat template inserts them. "
     "Set data.chat_template to a template that uses `tools`, or describe the tools in the prompt.",
     Remark.CALLS_LEFT_OUT: "have earlier turns with tool_calls, which the model does not see. Calls are rendered only "
-    "by a chat template, and only if columns.tools names a column with the row's tool definitions.",
+    "by a chat template.",
 }
 
 

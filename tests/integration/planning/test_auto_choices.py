@@ -91,11 +91,9 @@ def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
 
 def test_options_of_plugins_cancel_no_choice(tmp_path):
     words = [*words_for(tmp_path), "voting.equivalence.options.ignore_case=true"]
-    words.append("voting.extractor.options.solution_tags=false")
     run = resolve(DEFAULTS, words)
     voting = run.config.voting
     assert (voting.equivalence.name, voting.equivalence.options) == ("value", {"ignore_case": True})
-    assert voting.extractor.options == {"solution_tags": False}
     assert with_defaults_of_run(load_config(DEFAULTS, words), run.config, run.choices).voting == voting
     RunDir.create(run.config, "hash", words).close()
     assert resolve(DEFAULTS, words, resume=tmp_path / "run").config.voting == voting

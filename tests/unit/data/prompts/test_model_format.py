@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from itertools import takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +17,7 @@ from quorum.data.exported_format import write_prompt_format  # noqa: E402
 from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.data.prompts.preview import preview_first_prompt  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
+from quorum.orchestration.setup.prompt_survey import expects_thinking  # noqa: E402
 from quorum.rollout.engines.vllm_completions import completion_text  # noqa: E402
 from quorum.text.reasoning import split_reasoning  # noqa: E402
 from tests.support.renderings import made_up_tokenizer, trl_templates  # noqa: E402
@@ -124,6 +126,106 @@ def test_reasoning_in_its_own_message_neither_ends_the_completion_nor_joins_the_
     assert tokenizer.convert_ids_to_tokens(list(first.end_token_ids)) == ["<|content_model_end_sampling|>"]
     written = tokenizer.encode("<|content_thinking|>3<|end_message|><|message_model|><|content_text|>8<|end_message|>")
     assert split_reasoning(completion_text(tokenizer, first.token_ids.tolist(), written)) == ("3", "", "8")
+
+
+def thinker(reasoning, answer, field="reasoning_content", header="", schema=None):
+    """Build a tokenizer whose template writes the reasoning in place of R, and the answer in place of A."""
+    thought = reasoning.replace("R", "{{ m.%s }}" % field)  # noqa: UP031
+    turn = "{% if m." + field + " %}" + thought + "{% endif %}" + answer.replace("A", "{{ m.content }}")
+    tokenizer = made_up_tokenizer(
+        "{% for m in messages %}{% if m.role == 'user' %}<|user|>{{ m.content }}{% else %}<|bot|>"
+        + turn
+        + "{% endif %}"
+        "{% endfor %}{% if add_generation_prompt %}<|bot|>" + header + "{% endif %}"
+    )
+    tokenizer.add_tokens(
+        sorted(set(re.findall(r"<\|\w+\|>", tokenizer.chat_template + reasoning))), special_tokens=True
+    )
+    tokenizer.response_template = schema
+    return tokenizer
+
+
+def read_back(tokenizer, prompt, written):
+    """Return the reasoning and the reply of the completion `written`, if generation ends at the prompt's end tokens."""
+    tokens = list(takewhile(lambda token: token not in prompt.end_token_ids, tokenizer.encode(written)))
+    parts = split_reasoning(completion_text(tokenizer, prompt.token_ids.tolist(), tokens))
+    return parts.reasoning, parts.preamble.strip() + parts.reply
+
+
+NAMED = "<|open|>think<|sep|>R<|close|>", "<|open|>reply<|sep|>A<|close|><|stop|>"
+CLOSED = "<|open|>think<|sep|>R<|close|>think<|sep|>", "<|open|>reply<|sep|>A<|close|>reply<|sep|><|close|>turn<|stop|>"
+ROUTED = " to=self<|message|>R<|eom|><|bot|>", " to=user<|message|>A<|stop|>"
+MESSAGES = "<|think|>R<|end|><|bot|>", "<|content|>A<|end|>"
+
+
+@pytest.mark.parametrize(
+    ("form", "field", "header"),
+    [
+        (NAMED, "reasoning_content", ""),
+        (CLOSED, "reasoning_content", "<|open|>think<|sep|>"),
+        (ROUTED, "thinking", ""),
+        (MESSAGES, "reasoning", ""),
+        (("<|text|>R<|end|>", "<|text|>A<|end|><|stop|>"), "reasoning", ""),
+        (("[plan]R[/plan]", "[say]A[/say]<|stop|>"), "reasoning", ""),
+    ],
+)
+def test_template_decides_where_the_reasoning_ends(tmp_path, form, field, header):
+    tokenizer = thinker(*form, field, header)
+    first = run(tmp_path, tokenizer, ["1?"]).first
+    written = "".join(form).replace("R", "5?").replace("A", "7").removeprefix(header)
+    assert read_back(tokenizer, first, written) == ("5?", "7")
+    assert expects_thinking(
+        load_config("srt", ["data.chat_template=auto"]), SimpleNamespace(prompts=[first]), tokenizer
+    )
+
+
+@pytest.mark.parametrize("form", [NAMED, ROUTED, MESSAGES])
+def test_answer_without_reasoning_is_the_reply_and_unfinished_reasoning_is_not(tmp_path, form):
+    tokenizer = thinker(*form)
+    first = run(tmp_path, tokenizer, ["1?"]).first
+    assert read_back(tokenizer, first, form[1].replace("A", "7")) == ("", "7")
+    assert read_back(tokenizer, first, form[0].partition("R")[0] + "5?") == ("5?", "")
+
+
+def test_prompt_that_opens_the_answer_turns_reasoning_off(tmp_path):
+    tokenizer = thinker(*CLOSED, header="<|open|>reply<|sep|>")
+    first = run(tmp_path, tokenizer, ["1?"]).first
+    assert read_back(tokenizer, first, "7" + CLOSED[1].partition("A")[2]) == ("", "7")
+
+
+def test_response_schema_marks_reasoning_that_the_template_never_shows(tmp_path):
+    fields = {"thinking": {"open": "<|think|>", "close": "<|end|>"}, "content": {"open": "<|content|>"}}
+    tokenizer = thinker("<|think|>", MESSAGES[1], "unused", schema={"start_anchor": "<|bot|>", "fields": fields})
+    first = run(tmp_path, tokenizer, ["1?"]).first
+    assert read_back(tokenizer, first, "<|think|>5?<|end|><|bot|><|content|>7<|end|>") == ("5?", "7")
+
+
+@pytest.mark.parametrize(
+    ("form", "problem"),
+    [(("R\n\n", "A<|stop|>"), "no marker between"), (("R<|endoftext|>", "A"), r"<\|endoftext\|> ends generation")],
+)
+def test_reasoning_that_would_vote_is_refused(tmp_path, form, problem):
+    with pytest.raises(DataError, match=problem):
+        run(tmp_path, thinker(*form), ["1?"])
+
+
+def test_own_template_with_markers_that_decoding_lacks_is_refused(tmp_path):
+    with pytest.raises(DataError, match="marks the reasoning differently"):
+        run(tmp_path, made_up_tokenizer(CHATML), ["1?"], chat_template=thinker(*ROUTED).chat_template)
+
+
+def test_every_field_of_a_turn_reaches_the_template(tmp_path):
+    tokenizer = made_up_tokenizer("{% for m in messages %}{{ m.name }}:{{ m.reasoning }}|{{ m.content }};{% endfor %}")
+    chat = [USER, {"role": "assistant", "content": "Ready.", "reasoning": "I chose 4."}, USER | {"name": "Ann"}]
+    first = run(tmp_path, tokenizer, [chat], prompt_suffix=" Go.").first
+    assert first.text == ":|1?;:I chose 4.|Ready.;Ann:|1? Go.;"
+
+
+def test_media_tag_is_text_unless_the_row_has_a_column_for_it(tmp_path):
+    row = {"prompt": "What mutes a <video> element?", "image_id": 3}
+    assert "<video>" in run(tmp_path, made_up_tokenizer(), [row]).first.text
+    with pytest.raises(DataError, match="placeholder <video> for the column 'video_path'"):
+        run(tmp_path, made_up_tokenizer(), [row | {"video_path": "a.mp4"}])
 
 
 @pytest.mark.parametrize("template", [CHATML, None])

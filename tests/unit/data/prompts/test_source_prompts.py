@@ -266,7 +266,8 @@ def test_earlier_calls_are_rendered_and_a_final_call_is_removed(tmp_path):
         rows = [{"messages": stored, "tools": TOOLS}]
         made = load(tmp_path, rows, MAPPED, chat_template=WITH_TOOLS)
         assert texts(made) == [f"{json.dumps(TOOLS)}|Q?|{json.dumps(call({'city': 'Rome'})['tool_calls'])}|Sun|"]
-        assert "calls_left_out" in load(tmp_path, rows, chat_template=WITH_TOOLS).facts.remarks
+        assert "Rome" in texts(load(tmp_path, rows, chat_template=WITH_TOOLS))[0]
+        assert "calls_left_out" in load(tmp_path, rows, chat_template="never").facts.remarks
 
 
 # ---- Notes are given only if they are true

@@ -169,7 +169,6 @@ def test_likely_template_problems_are_reported(tmp_path, chatml):
     assert notes == ["the chat template does not use the argument 'enable_thinkin' (data.chat_template_kwargs)"]
 
 
-@pytest.mark.parametrize("text", ["<image>How many?", "cut \ud83d off"])
-def test_non_text_prompts_are_rejected_with_their_row(tmp_path, chatml, text):
+def test_broken_text_is_rejected_with_its_row(tmp_path, chatml):
     with pytest.raises(DataError, match="line 1: the prompt has"):
-        load(tmp_path, chatml, text)
+        load(tmp_path, chatml, "cut \ud83d off")

@@ -72,16 +72,14 @@ def test_lists_and_plugins_of_the_user_keep_the_fields_that_they_omit(is_typed: 
     own += ["voting.rewards=['mine.py:score']"]
     edit(FILE, *([] if is_typed else own))
     start(*(own if is_typed else []))
-    others = ["data.train.0.part=train", "voting.extractor.options.solution_tags=false", "learner.kl.horizon=5"]
+    others = ["data.train.0.part=train", "voting.equivalence.options.ignore_case=true", "learner.kl.horizon=5"]
     edit(RUN / "config.yaml", *others, "voting.rewards.0.weight=2.0")
     trust.agree(trust.needs(stored_config(RUN)))
     assert stored_config(RUN, source=FILE) == stored_config(RUN, own, source=FILE) == stored_config(RUN)
 
 
 def test_replaced_data_set_and_plugin_take_nothing_from_the_run() -> None:
-    start(
-        "evaluation.data=[{path: a.jsonl, size: 5}]", "voting.extractor={name: auto, options: {solution_tags: false}}"
-    )
+    start("evaluation.data=[{path: a.jsonl, size: 5}]", "voting.extractor={name: choice, options: {letters: AB}}")
     config = stored_config(RUN, ["evaluation.data=[{path: b.jsonl}]", "voting.extractor=boxed"], source=FILE)
     assert (config.evaluation.data[0].size, config.voting.extractor.options) == (None, {})
 

@@ -57,7 +57,7 @@ def resume(path: Path, *overrides: str) -> Stretch | None:
         ("voting.batch.keep_fraction=0.5", ("recounts",)),
         ("voting.labels=ground_truth", ("recounts",)),
         ("voting.equivalence=numeric", ("recounts", "regrades")),
-        ("voting.extractor={name: auto, options: {solution_tags: false}}", ("recounts", "regrades")),
+        ("voting.extractor={name: choice, options: {letters: AB}}", ("recounts", "regrades")),
         ("data.train.0.extractor=last_number", ("recounts", "regrades")),
     ],
 )
