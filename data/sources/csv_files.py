@@ -18,6 +18,7 @@ BLANK = " \t\r\n\ufeff"
 _SEPARATORS = "\t;,|"
 _NO_SEPARATOR = "\x1f"
 """The separator of a file with a single column. Text does not contain it, so no line is split."""
+_QUOTED = re.compile(r'"[^"]*"')
 _MAX_TITLE_LINES = 50
 _MAX_CELL_CHARACTERS = 2**31 - 1
 _NOTE = re.compile(r"#(?!\s*[,;\t|])|```|sep=|[\s,;|]*$", re.IGNORECASE)
@@ -33,10 +34,12 @@ class Record(NamedTuple):
     cells: list[str]
 
 
-class _Header(NamedTuple):
+class _Layout(NamedTuple):
     num_above: int
+    """The number of lines above the header."""
     separator: str
-    names: list[str]
+    is_padded: bool
+    """Whether the writer puts spaces around all cells, as the header shows."""
 
 
 def read_table(
@@ -56,13 +59,12 @@ def read_table(
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     lines, ahead = tee(lines)
     content = ((index, line) for index, line in enumerate(ahead) if not _NOTE.match(line))
-    candidates = [_split_line(index, line, required) for index, line in islice(content, _MAX_TITLE_LINES)]
-    if not candidates:
+    if not (candidates := list(islice(content, _MAX_TITLE_LINES))):
         return [], iter(())
-    header = _choose_header(candidates, required)
-    # A header with spaces around its names shows that the writer pads all cells.
-    is_padded = any(name != name.strip(" ") for name in header.names)
-    records = _parse(islice(lines, header.num_above, None), header, path, is_padded=is_padded)
+    num_above, header = _find_header(candidates, required)
+    separator = _separator(header)
+    is_padded = any(name != name.strip(" ") for name in _QUOTED.sub("x", header).rstrip("\r\n").split(separator))
+    records = _parse(islice(lines, num_above, None), _Layout(num_above, separator, is_padded), path)
     names = [name.strip(BLANK) for name in next(records)[0].cells]
     keeps_spaces = {place for place, name in enumerate(names) if fold(name) in exact and not is_padded}
     return names, _with_content(records, names, keeps_spaces)
@@ -91,45 +93,43 @@ def csv_rows(
     return tuple(filter(None, names)), rows()
 
 
-def _split_line(index: int, line: str, required: Collection[str]) -> _Header:
-    """Split a line at the separator that reveals a required name, or else at the first separator that it has."""
-    splits = [_Header(index, separator, next(csv.reader([line], delimiter=separator))) for separator in _SEPARATORS]
-    splits = [split for split in splits if len(split.names) > 1]
-    splits.append(_Header(index, _NO_SEPARATOR, next(csv.reader([line], delimiter=_NO_SEPARATOR))))
-    return next((split for split in splits if _named(split, required)), splits[0])
-
-
-def _named(header: _Header, names: Collection[str]) -> set[str]:
-    return {fold(name.strip(BLANK + '"')) for name in header.names}.intersection(names)
-
-
-def _choose_header(candidates: Sequence[_Header], required: Collection[str]) -> _Header:
+def _find_header(lines: Sequence[tuple[int, str]], required: Collection[str]) -> tuple[int, str]:
     """Return the first line with a required name, unless it is a heading such as "Input" right above the header."""
-    place = next((place for place, line in enumerate(candidates) if _named(line, required)), None)
+    place = next((place for place, (_, line) in enumerate(lines) if _names(line).intersection(required)), None)
     if place is None:
-        return candidates[0]
-    first = candidates[place]
-    second = candidates[min(place + 1, len(candidates) - 1)]
+        return lines[0]
+    first, second = lines[place], lines[min(place + 1, len(lines) - 1)]
+    above, below = _names(first[1]), _names(second[1])
     known = {*required, *ANSWER_COLUMNS}
-    has_more_names = len(_named(second, known)) > len(_named(first, known))
-    repeats_title = sum(map(bool, first.names)) == 1 and _named(second, required) == _named(first, required)
-    is_wider = len(second.names) >= len(first.names) and second.separator != _NO_SEPARATOR
-    return second if is_wider and _named(second, required) and (has_more_names or repeats_title) else first
+    has_more_names = len(below & known) > len(above & known)
+    repeats_title = len(above) == 1 and above < below
+    is_wider = len(below) >= len(above) and _separator(first[1]) in (_separator(second[1]), _NO_SEPARATOR)
+    return second if is_wider and below.intersection(required) and (has_more_names or repeats_title) else first
 
 
-def _parse(lines: Iterable[str], header: _Header, path: Path, *, is_padded: bool) -> Iterator[tuple[Record, str]]:
+def _separator(line: str) -> str:
+    unquoted = _QUOTED.sub("", line)
+    return next((separator for separator in _SEPARATORS if separator in unquoted), _NO_SEPARATOR)
+
+
+def _names(line: str) -> set[str]:
+    cells = next(csv.reader([line], delimiter=_separator(line)))
+    return {fold(cell.strip(BLANK + '"')) for cell in cells} - {""}
+
+
+def _parse(lines: Iterable[str], layout: _Layout, path: Path) -> Iterator[tuple[Record, str]]:
     """Yield each row from the header onwards, with its text as the file has it."""
     lines, copies = tee(lines)
-    reader = csv.reader(lines, delimiter=header.separator, skipinitialspace=is_padded, strict=True)
+    reader = csv.reader(lines, delimiter=layout.separator, skipinitialspace=layout.is_padded, strict=True)
     num_read = 0
     try:
-        for row, cells in enumerate(reader, start=header.num_above + 1):
+        for row, cells in enumerate(reader, start=layout.num_above + 1):
             written = "".join(islice(copies, reader.line_num - num_read))
-            yield Record(header.num_above + num_read + 1, row, cells), written
+            yield Record(layout.num_above + num_read + 1, row, cells), written
             num_read = reader.line_num
     except csv.Error as error:
         raise DataError(
-            f"{path} line {header.num_above + num_read + 1}: not CSV ({error}). Put quotes around text that contains "
+            f"{path} line {layout.num_above + num_read + 1}: not CSV ({error}). Put quotes around text that contains "
             'quotes or separators, and double each quote inside it ("").'
         ) from error
 

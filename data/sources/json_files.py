@@ -23,7 +23,7 @@ _FIXES = {
     "Extra data": "Put all rows into one list, or write one row per line with nothing between them.",
 }
 """Maps words of the JSON parser's messages to their fixes."""
-_USUAL_FIX = "Check that the file is complete, and has no comments, single quotes or trailing commas."
+_USUAL_FIX = "Check that the file is complete, and has no code fence, comments, single quotes or trailing commas."
 
 
 def json_rows(
@@ -93,19 +93,23 @@ def _values(lines: Iterator[str], path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def _documents(lines: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
-    """Yield (line number, value) for each line. A file whose first line is not JSON is one document."""
-    is_first = True
+    """Yield (line number, value) for each value at the top level of a file, which may span several lines.
+
+    Inside a value, JSON has a bracket, comma or colon on one side of every line break. Any other break ends the value.
+    """
+    held: list[str] = []
+    start, is_open = 0, False
     for number, line in enumerate(lines, start=1):
-        if not (text := line.strip(BLANK)):
-            continue
-        try:
-            value = load_json(text, path, number)
-        except DataError:
-            if not is_first:
-                raise
-            value = load_json("".join(chain([line], lines)), path, number)
-        is_first = False
-        yield number, value
+        text = line.strip(BLANK)
+        if text and held and not is_open and text[0] not in ",:]}":
+            yield start, load_json("".join(held).strip(BLANK), path, start)
+            held = []
+        if text:
+            start, is_open = start if held else number, text[-1] in ",:[{"
+        if text or held:
+            held.append(line)
+    if held:
+        yield start, load_json("".join(held).strip(BLANK), path, start)
 
 
 def load_json(text: str, path: Path, line: int) -> Any:
