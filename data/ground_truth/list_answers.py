@@ -17,7 +17,7 @@ def join_listed_choices(
     answers: Mapping[str, tuple[str, ...]], declared: Callable[[str], Declarations]
 ) -> dict[str, tuple[str, ...]]:
     """Return one answer for each prompt whose ground truth lists several labels of the choices in its text."""
-    joined = {}
+    joined: dict[str, tuple[str, ...]] = {}
     for prompt_id, accepted in answers.items():
         items = [one for one in accepted if not one.startswith("[")] if len(accepted) > 1 else []
         if len(items) > 1 and all(len(item) <= _MAX_LABEL_CHARACTERS for item in items):
