@@ -32,15 +32,15 @@ def join_listed_choices(
 def holds_values(cells: Iterable[str]) -> bool:
     """Return whether the literals of a column are values that code returns, instead of aliases and records.
 
-    A table writes aliases as a list of texts, and a record as a dictionary with text keys. Any other literal shows that
-    the column holds values.
+    A table writes aliases as a list of texts, and a record as a dictionary with text keys. Prose has double quotes, and
+    mathematics has containers of numbers. Any other literal shows that the column holds values.
 
     Example:
-        >>> holds_values(["['a', 'b']", "'c'"]), holds_values(["['a', 'b']", "[]"])
+        >>> holds_values(["['a', 'b']", "'c'"]), holds_values(["['a', 'b']", "[]", "(1, 2)"])
         (True, False)
     """
-    literals = filter(None, map(read_literal, cells))
-    return not all(_may_be_aliases(literal.value) for literal in literals)
+    literals = filter(None, (read_literal(cell) for cell in cells if not cell.startswith('"')))
+    return not all(literal.may_be_mathematics or _may_be_aliases(literal.value) for literal in literals)
 
 
 def with_literal(accepted: tuple[str, ...], cell: str, *, is_value: bool) -> tuple[str, ...]:
