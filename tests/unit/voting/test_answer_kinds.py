@@ -245,6 +245,7 @@ def test_restated_literal_keeps_the_vote_and_a_changed_one_does_not(judge: Judge
         pytest.param(("log2", r"\log 2", "2sqrt12", r"4\sqrt{3}", "log2(8)", "3"), "", (0, 0, 1, 1, 2, 2), marks=slow),
         pytest.param(("2R", "R+R", "2r"), "The radii are R and r.", (0, 0, 1), marks=slow),
         pytest.param(("2R", "R+R", "2r"), "The radius is R.", (0, 0, 0), marks=slow),
+        pytest.param(("negative 3", "-3", "3"), "", (0, 0, 1), marks=slow),
         pytest.param(("(1,000)", "1000", "[1, 2]", r"1 \le x \le 2"), "", (0, 0, 1, 1), marks=slow),
     ],
 )
