@@ -13,7 +13,16 @@ from pydantic import Field, field_validator
 
 from quorum.registry import built_in_name
 
-from .sections import NonNegativeFloat, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, UserPath
+from .sections import (
+    NonNegativeFloat,
+    NonNegativeInt,
+    Plugin,
+    PositiveFloat,
+    PositiveInt,
+    Section,
+    UserPath,
+    WorkerCount,
+)
 
 
 class KLSection(Section):
@@ -198,7 +207,7 @@ DEEPSPEED_OWNED = {
 class LearnerSection(Section):
     """The learner, which updates the policy with DeepSpeed ZeRO."""
 
-    num_ranks: PositiveInt = 1
+    num_ranks: WorkerCount = 1
     """Number of learner ranks (training processes). Each rank is a Ray actor. If unset, a GPU run derives the number
     from the available GPUs, as described for `rollout.num_samplers`.
     """
@@ -208,7 +217,7 @@ class LearnerSection(Section):
     """CPU offload. `optimizer` keeps the optimizer state in host memory (ZeRO stages 1 to 3). `all` also offloads the
     parameters (stage 3).
     """
-    sequence_parallel_size: PositiveInt = 1
+    sequence_parallel_size: WorkerCount = 1
     """Sequence parallelism (DeepSpeed-Ulysses): the number of ranks that each sequence is split across. It must divide
     `num_ranks` and the model's number of attention heads.
     """
@@ -231,7 +240,7 @@ class LearnerSection(Section):
     """Number of optimizer updates (mini-batches) per step. The step's prompts are divided evenly among the updates, in
     order. The SRT paper uses 1, and the TTRL (test-time reinforcement learning) paper uses 8.
     """
-    epochs_per_step: PositiveInt = 1
+    epochs_per_step: Annotated[int, Field(ge=1, le=1000)] = 1
     """Number of passes over each step's batch (PPO epochs). `updates_per_step` must be a multiple of this number,
     because it counts the updates of all passes. For example, 2 epochs of 4 mini-batches need `updates_per_step: 8`.
     """

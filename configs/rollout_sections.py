@@ -20,6 +20,7 @@ from .sections import (
     Section,
     Temperature,
     TopK,
+    WorkerCount,
 )
 from .tool_sections import ToolAddresses, ToolCallSection
 
@@ -60,9 +61,9 @@ class RestartSection(Section):
 class AutoscaleSection(Section):
     """Autoscaling of the number of samplers, which keeps the fewest that give nearly the shortest step."""
 
-    min_samplers: PositiveInt = 1
+    min_samplers: WorkerCount = 1
     """Minimum number of samplers that autoscaling keeps."""
-    max_samplers: PositiveInt
+    max_samplers: WorkerCount
     """Maximum number of samplers that autoscaling starts."""
     target_wait_ratio: Annotated[float, Field(gt=0, lt=1)] = 0.1
     """Tolerance for waiting that more samplers could avoid. Autoscaling keeps the predicted step time within half of
@@ -71,16 +72,16 @@ class AutoscaleSection(Section):
     """
     interval_steps: PositiveInt = 2
     """Number of steps that are measured after a change, before the next scaling decision."""
-    step_samplers: PositiveInt = 1
+    step_samplers: WorkerCount = 1
     """Number of samplers added or removed in one scaling decision."""
 
 
 class FleetSection(Section):
     """One kind of sampler, for a run whose samplers differ in device or tensor-parallel size."""
 
-    num_samplers: PositiveInt
+    num_samplers: WorkerCount
     """Number of samplers of this kind."""
-    tensor_parallel_size: PositiveInt = 1
+    tensor_parallel_size: WorkerCount = 1
     """Tensor-parallel size of each sampler of this kind."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device for these samplers. `auto` uses the run's device."""
@@ -110,16 +111,16 @@ class RolloutSection(Section):
 
     engine: Plugin = Plugin(name="vllm")
     """Inference engine: `vllm`, or `fake` for tests. The options of `vllm` are passed on as vLLM engine arguments."""
-    num_samplers: PositiveInt = 1
+    num_samplers: WorkerCount = 1
     """Number of samplers. Each is a Ray actor that runs one inference engine. `quorum scale` changes the number during
     a run. If both this setting and `learner.num_ranks` are unset, a GPU run uses `cluster.num_gpus` GPUs. If possible,
     each GPU then hosts both a sampler and a learner rank. Otherwise, the samplers get a quarter of the GPUs.
     """
-    min_samplers: PositiveInt = 1
+    min_samplers: WorkerCount = 1
     """Minimum number of live samplers. If fewer are alive and none is being restarted, the run saves a checkpoint and
     stops.
     """
-    tensor_parallel_size: PositiveInt = 1
+    tensor_parallel_size: WorkerCount = 1
     """Tensor-parallel size, which is the number of workers (GPUs) per sampler."""
     fleet: tuple[FleetSection, ...] = ()
     """Use this to mix samplers with different devices or tensor-parallel sizes. Each item describes one kind of

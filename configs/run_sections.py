@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, get_args
+from typing import Annotated, Literal, get_args
 
-from pydantic import ValidationError, ValidatorFunctionWrapHandler, field_validator
+from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, field_validator
 
-from .sections import NonNegativeInt, PositiveFloat, PositiveInt, Section, UserPath
+from .sections import NonNegativeInt, PositiveInt, Section, UserPath
 
 SafePart = Literal["learner", "engine", "memory"]
 OPEN_END = 1_000_000
@@ -29,11 +29,11 @@ class RunSection(Section):
     """Number of training steps. Each step trains the policy on the completions of one batch of prompts. If this and
     the batch are unset, the 100 updates are made in 25 steps of 4.
     """
-    num_epochs: PositiveFloat | None = None
+    num_epochs: Annotated[float, Field(gt=0, le=1_000_000)] | None = None
     """Number of passes over the training prompts, rounded up to whole steps. It replaces `num_steps`, unless a later
     file or override sets that. Prompts that replace filtered ones come on top.
     """
-    max_hours: PositiveFloat | None = None
+    max_hours: Annotated[float, Field(gt=0, le=1_000_000)] | None = None
     """Time limit in hours for all starts and resumes together. Before the limit, the run evaluates, selects and exports
     like a finished one. If `num_steps` and `num_epochs` are unset, the run trains until then.
     """

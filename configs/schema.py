@@ -42,6 +42,7 @@ from .sections import (
     StepInterval,
     TopK,
     UserPath,
+    WorkerCount,
     changed,
     given_settings,
 )
@@ -281,17 +282,17 @@ class ClusterSection(Section):
     the default is `auto`."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device to train and generate on. `auto` uses CUDA if the cluster has GPUs."""
-    num_gpus: PositiveInt | None = None
+    num_gpus: WorkerCount | None = None
     """Number of GPUs that the run starts on. The option `--gpus` sets it. Quorum divides these GPUs between samplers
     and learner ranks. If you set either of those numbers yourself, this is only an upper limit. With null, an automatic
     layout takes all available GPUs, up to 8.
     """
-    cpus_per_sampler: PositiveInt = 1
+    cpus_per_sampler: WorkerCount = 1
     """Logical CPUs reserved for each tensor-parallel worker of a sampler. In a CPU run, this is also the worker's
     thread count. If unset, a synchronous run on one machine lets the samplers use all cores, because the learner is
     idle during generation.
     """
-    cpus_per_rank: PositiveInt = 1
+    cpus_per_rank: WorkerCount = 1
     """Logical CPUs reserved for each learner rank. In a CPU run, this is also the rank's thread count. If unset in a
     local, synchronous run, the ranks share all cores, because the samplers are idle while the ranks train.
     """

@@ -22,6 +22,8 @@ from pydantic import (
 PositiveInt = Annotated[int, Field(ge=1)]
 GroupSize = Annotated[int, Field(ge=1, le=4096)]
 """A number of completions for one prompt."""
+WorkerCount = Annotated[int, Field(ge=1, le=16384)]
+"""A number of processes or devices."""
 NonNegativeInt = Annotated[int, Field(ge=0)]
 PositiveFloat = Annotated[float, Field(gt=0)]
 NonNegativeFloat = Annotated[float, Field(ge=0)]

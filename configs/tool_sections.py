@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from .reward_sections import is_function_address
-from .sections import PositiveInt, Section
+from .sections import PositiveInt, Section, WorkerCount
 
 
 def tool_name(address: str) -> str:
@@ -62,7 +62,7 @@ class ToolCallSection(Section):
     """
     timeout_seconds: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 30.0
     """Wall-clock limit of one call. The process of a slower call is killed, and the model receives an error message."""
-    max_concurrent: PositiveInt = 64
+    max_concurrent: WorkerCount = 64
     """Maximum number of calls that one sampler runs at a time, each in its own process. Further calls wait, and the
     wait does not count towards their timeout.
     """

@@ -20,6 +20,7 @@ from .sections import (
     Section,
     Share,
     UserPath,
+    WorkerCount,
 )
 
 
@@ -192,15 +193,15 @@ class PromptSection(Section):
 class VotingServiceSection(Section):
     """Settings for the voting workers, which extract and compare answers and compute rewards."""
 
-    num_replicas: PositiveInt = 1
+    num_replicas: WorkerCount = 1
     """Number of voting workers (Ray actors)."""
-    max_replicas: PositiveInt | None = None
+    max_replicas: WorkerCount | None = None
     """Maximum number of voting workers under autoscaling. Workers are added while completions are waiting for a vote,
     and idle workers are removed. None keeps the number fixed at `num_replicas`.
     """
     max_open_groups: PositiveInt = 64
     """Maximum number of prompts whose completions one voting worker processes at a time. Further prompts wait."""
-    num_workers: PositiveInt = 1
+    num_workers: WorkerCount = 1
     """Number of subprocesses per voting worker for parsing and comparing answers. Subprocesses are used so that a
     comparison that hangs can be killed. Slow comparisons run in a second pool of the same size, which starts when it is
     first needed.
@@ -211,7 +212,7 @@ class VotingServiceSection(Section):
     """Time limit for parsing and comparing all answers to one prompt in subprocesses. Time spent waiting in a queue
     does not count. Answers that are still unprocessed at the limit count as timed out.
     """
-    reward_workers: PositiveInt = 8
+    reward_workers: WorkerCount = 8
     """Maximum number of subprocesses that each voting worker starts for reward functions. A subprocess scores one
     prompt's completions at a time. Raise the number if the function waits for a server, and lower it if the function
     loads a model.

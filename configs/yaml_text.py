@@ -5,8 +5,11 @@ from __future__ import annotations
 import io
 import re
 import sys
+from collections.abc import Iterable
 from copy import deepcopy
 from functools import lru_cache
+from itertools import chain
+from math import inf
 from typing import Any
 
 from ruamel.yaml import YAML
@@ -19,6 +22,7 @@ from ruamel.yaml.resolver import VersionedResolver
 
 from quorum.utils.text_files import MAX_DEPTH
 
+MAX_ALIASED_CHARACTERS = 100_000
 _TEXT_TAG = "tag:yaml.org,2002:str"
 _ALWAYS_TEXT = re.compile(r"\d{4}-\d|[-+]_|[-+]?\._|[-+]0o|0o\d*_")
 _YAML_1_1 = VersionedResolver(version=(1, 1))
@@ -33,7 +37,27 @@ class _Resolver(VersionedResolver):
 
 
 class _Composer(Composer):
-    """Refuses a repeated key before mappings are merged. ruamel.yaml skips its own check in a mapping with `<<`."""
+    """Refuses a repeated key before mappings are merged, and aliases that expand to a huge document.
+
+    ruamel.yaml skips its own check of keys in a mapping with `<<`.
+    """
+
+    def __init__(self, loader: Any = None) -> None:
+        super().__init__(loader)
+        self._sizes: dict[int, float] = {}
+
+    def compose_sequence_node(self, anchor: Any) -> Any:
+        node = super().compose_sequence_node(anchor)
+        self._measure(node, node.value)
+        return node
+
+    def _measure(self, node: Any, children: Iterable[Any]) -> None:
+        """Record the expanded size of a node in characters. A child without a size contains this node."""
+        sizes = (len(one.value) if isinstance(one, ScalarNode) else self._sizes.get(id(one), inf) for one in children)
+        size = self._sizes[id(node)] = sum(size + 1 for size in sizes)
+        if size > node.end_mark.index + MAX_ALIASED_CHARACTERS:
+            problem = f"its aliases add more than {MAX_ALIASED_CHARACTERS:,} characters; write the values out"
+            raise MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
 
     def compose_mapping_node(self, anchor: Any) -> Any:
         node = super().compose_mapping_node(anchor)
@@ -42,6 +66,7 @@ class _Composer(Composer):
             if (key.tag, key.value) in seen:
                 raise DuplicateKeyError(problem=f'found duplicate key "{key.value}"', problem_mark=key.start_mark)
             seen.add((key.tag, key.value))
+        self._measure(node, chain.from_iterable(node.value))
         return node
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from quorum.configs.schema import Plugin
-from quorum.configs.sections import GroupSize, Ramp, Share, Temperature, UserPath
+from quorum.configs.sections import GroupSize, Ramp, Share, Temperature, UserPath, WorkerCount
 from quorum.configs.validation import choose
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Tally
@@ -74,7 +74,7 @@ class TeacherOptions(Options):
     """The number of teacher completions per prompt."""
     temperature: Temperature = 1.0
     """The sampling temperature of the teacher."""
-    num_samplers: Annotated[int, Field(ge=1)] = 1
+    num_samplers: WorkerCount = 1
     """The number of samplers dedicated to the teacher."""
 
 
@@ -103,7 +103,7 @@ class AverageTeacherOptions(Options):
 
     num_completions: GroupSize = 8
     """The number of teacher completions per prompt."""
-    num_samplers: Annotated[int, Field(ge=1)] = 1
+    num_samplers: WorkerCount = 1
     """The number of samplers dedicated to the teacher. The decay rate of the teacher's moving average is a separate
     setting, `learner.average_decay`.
     """

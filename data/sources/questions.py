@@ -20,6 +20,8 @@ from .columns import MISSING, PASSAGE_COLUMNS, Row, fold, lookup, prompt_columns
 from .conversation import KNOWN_USER_TURN, ParsedPrompt
 from .prompt_template import fill_template, template_fields
 
+MAX_CHARACTERS = 5_000_000
+"""A longer prompt is refused before its text is hashed or searched."""
 _INPUT_COLUMNS = ("input", "instances", "text")
 PART_COLUMNS = CHOICE_COLUMNS.union(PASSAGE_COLUMNS, _INPUT_COLUMNS, ("instruction", "system"))
 """The normalized names of all columns that may be added to a prompt."""
@@ -58,8 +60,19 @@ def read_whole_question(row: Row, source: DataSource, setting: str = "prompt") -
         setting: "prompt" or "paraphrase", which selects the column that holds the question itself.
 
     Raises:
-        DataError: The prompt is missing or invalid, or the template includes an answer.
+        DataError: The prompt is missing, invalid or far too long, or the template includes an answer.
     """
+    question = _build_question(row, source, setting)
+    size = sum(len(turn.content) for turn in question.asked.turns())
+    if size > MAX_CHARACTERS:
+        raise DataError(
+            f"{row.where}: the prompt has {size:,} characters, but the limit is {MAX_CHARACTERS:,}. Shorten or remove "
+            "this row."
+        )
+    return question
+
+
+def _build_question(row: Row, source: DataSource, setting: str) -> Question:
     if source.prompt_template is not None:
         return _from_template(row, source, setting)
     whole = _from_layout(row, source, setting)
