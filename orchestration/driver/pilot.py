@@ -32,6 +32,7 @@ from ..setup.sampling import train_sampling
 from ..setup.self_reward import label_terms
 from .groups.group_state import Group
 from .groups.rollout_manager import RolloutManager
+from .pilot_programs import program_problem
 from .pilot_times import PilotTimes
 from .run import Run
 
@@ -80,6 +81,7 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
         run.settings.choose(*choices)
         _LOG.info(" ".join(describe_choices(choices)), extra=LOG_ONLY)
     config = run.config
+    _check_programs(config, [group for group in groups if group.receipt is not None], log)
     check_first_completions(config, [group.collected_tally for group in groups], run.checked.model.max_positions)
 
     seconds = max(receipt.seconds for receipt in receipts)
@@ -110,6 +112,15 @@ def _generate(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> list[Gro
     log.close_step(0, 0, Role.PILOT, groups, dropped=warm_up)
     log.flush()
     return groups
+
+
+def _check_programs(config: RunConfig, groups: Sequence[Group], log: WriteAheadLog) -> None:
+    """Stop if most replies to one data source are programs."""
+    stored = log.values([group.ref for group in groups], "read the pilot's completions")
+    texts = [[completion.text for completion in one.completions] for one in stored]
+    replies = [(group.prompt, group.collected_tally, own) for group, own in zip(groups, texts, strict=True)]
+    if config.run.mode == "train" and (problem := program_problem(config, replies)):
+        _stop_or_warn(config, problem)
 
 
 def check_first_completions(config: RunConfig, tallies: Sequence[Tally], context: int | None = None) -> None:

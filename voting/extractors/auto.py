@@ -1,8 +1,8 @@
 """The default extractor, `auto`, which recognizes the common answer formats without configuration.
 
 Explicit formats are tried first: a JSON field, answer tags, a box, "####" and "the answer is". The fallbacks are a
-multiple-choice letter, a yes or no, and the result stated in plain sentences. A record, function call or SQL query
-gives no answer unless the completion also marks one explicitly.
+multiple-choice letter, a yes or no, and the result stated in plain sentences. A record, function call, SQL query or
+program gives no answer unless the completion also marks one explicitly.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from quorum.text.literals import read_literal
 
 from ..answers.spelling import to_halfwidth
 from ..ineligible import NOTHING
-from .boxed import extract_boxed, last_match
+from .boxed import extract_boxed, last_match, remove_code_blocks
 from .claims import check_claim
 from .conclusion import UNANSWERED, extract_conclusion
 from .json_record import is_blank, leaves, read_record
+from .programs import split_at_program
 from .repetition import MIN_LOOP_CHARACTERS
 from .reply import around_reasoning, split_explanation, split_thinking
 from .sentence import (
@@ -119,6 +120,10 @@ _WORD = re.compile(r"(?<![^\W\d_])(?!(?:sin|cos|tan|cot|sec|csc|ln|log|exp|sqrt|
 """Matches the start of a word of two or more letters, except for function names such as "sin"."""
 _SYMBOL = re.compile(r"[a-z]\(|[πθ√∞≤≥≠∪∈±]")
 _VERB = re.compile(r" (?:is|are|was|were|has|have|had|will|would|should|can|could|must|does|do|did|may|might) ")
+_FINAL_STATEMENT = re.compile(
+    r"(?im)^[#*_ ]*(?:(?:so|thus|therefore|hence),? )?(?:the )?(?:final |correct )?answer\b[^\n]*(?:\n[^\n]*)?\Z"
+)
+"""Matches a statement of the answer that begins its line, unlike "If n is 0, the answer is 1"."""
 _DIGIT = re.compile("[0-9]")
 _QUOTED_AMOUNT = re.compile(r"[-$€£]?[0-9][0-9.,/]*%?(?: [a-z]+)?\.?|\(?[A-J](?:[.)](?: .*)?)?")
 """Matches an amount or a choice, which prose may put in double quotes."""
@@ -331,12 +336,29 @@ def _try_formats(text: str) -> str | None:
         _read_whole_text,
     )
     text = with_english_scales(text)
+    if around := split_at_program(text):
+        return _clean_answer(_read_beside_program(*around) or "")
+    if "```output" in text:
+        text = remove_code_blocks(text)
     for form in forms:
         if (answer := form(text)) is not None:
             if form is extract_conclusion:
                 answer = check_claim(text, answer)
             return _clean_answer(answer)
     return None
+
+
+def _read_beside_program(before: str, after: str) -> str | None:
+    """Return the answer that a reply marks outside its program, other than in the explanation of that program."""
+    for text in (after, before):
+        if answer := _read_json_field(text) or _read_tags(text) or _read_box(text):
+            return answer
+    if answer := _read_final_literal(after) or _read_gsm8k_line(after) or _read_final_letter(after):
+        return answer
+    ending = "\n".join([line for line in after.splitlines() if line.strip(" `")][-2:])
+    opening = before.strip().partition("\n")[0]
+    statements = (found for text in (ending, opening) if (found := _FINAL_STATEMENT.search(text)))
+    return next((_read_stated(found[0]) for found in statements), None)
 
 
 def _clean_answer(answer: str) -> str | None:

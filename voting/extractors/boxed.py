@@ -115,7 +115,7 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
     if (number := _only_number(text)) is not None:
         return number
     if _FENCE in text:
-        text = _remove_code_blocks(text)
+        text = remove_code_blocks(text)
     end = len(text)
     for _ in range(_MAX_BOXES):
         found = _last_box(text, end)
@@ -208,7 +208,7 @@ def _last_box(text: str, end: int) -> tuple[int, int, str | None] | None:
     return None
 
 
-def _remove_code_blocks(text: str) -> str:
+def remove_code_blocks(text: str) -> str:
     """Remove fenced source code, which may contain a box in a print statement. Blocks of program output are kept."""
     parts, position = [], 0
     while code := _CODE.search(text, position):

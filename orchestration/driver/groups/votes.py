@@ -13,6 +13,7 @@ from quorum.learner.batching import StepTable
 from quorum.registry import built_in_name
 from quorum.types import EndState, Outcome, Prompt, PromptData, Resolution, ScoreReceipt, Tally, UpdateStats
 from quorum.utils.terminal import escape_control_characters
+from quorum.voting.extractors.programs import PROGRAM_ADVICE, ends_with_program
 from quorum.voting.extractors.structure import suggest_extractor
 from quorum.voting.resolve import PromptPast, uses_past_votes
 from quorum.voting.rewards.rewards import earns_without_label
@@ -170,6 +171,8 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
             "The completions contain records, function calls or SQL queries, which the extractor auto does not read. "
             f"Set voting.extractor={suggested}" + (" and voting.equivalence=sql." if suggested == "sql" else ".")
         )
+    if is_unread and examples and all(map(ends_with_program, examples)):
+        advice = PROGRAM_ADVICE
     if is_unread:
         advice = next((tally.advice for tally in vote.tallies if tally.advice), advice)
     if config.rollout.tools:  # The run ends before this step can raise its alarms.

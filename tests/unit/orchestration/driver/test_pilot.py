@@ -7,7 +7,7 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.errors import NothingToLearn
-from quorum.orchestration.driver.pilot import check_first_completions, check_pilot
+from quorum.orchestration.driver.pilot import _check_programs, check_first_completions, check_pilot
 from quorum.orchestration.driver.pilot_times import PilotTimes
 from quorum.orchestration.setup.choosers.token_limits import limits_after_pilot
 from quorum.types import Outcome
@@ -60,6 +60,28 @@ def test_truncation_and_missing_answers_get_a_warning(caplog, num_cut_off, num_u
     outcomes = [Outcome.TRUNCATED] * num_cut_off + [Outcome.UNPARSED] * num_unparsed + [Outcome.ANSWERED] * 32
     check_first_completions(auto(), [SimpleNamespace(outcomes=outcomes[:32])])
     assert warning in caplog.text and len(caplog.records) == bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("question", "ending", "answer", "stops"),
+    [
+        ("Solve the task.", "", None, True),
+        ("Write a function to add.", "\\boxed{2}", "2", True),
+        ("What does f return?", "\\boxed{2}", "2", False),
+        ("Write a function to add.", "```output\n2\n```", None, False),
+    ],
+)
+def test_source_whose_replies_are_programs_stops_the_run(question, ending, answer, stops):
+    def group(source, text, answer):
+        prompt = SimpleNamespace(text=question, data_source=source, extractor=None)
+        stored = SimpleNamespace(completions=[SimpleNamespace(text=text)] * 2)
+        return SimpleNamespace(prompt=prompt, collected_tally=make_tally(0, [answer] * 2), ref=stored)
+
+    program = f"```python\ndef f():\n    return 2\n```\n{ending}"
+    groups = [group("sums", "It is 2.", "2")] * 13 + [group("code", program, answer)] * 3
+    message = r"6 of the pilot's 6 replies to code are programs.* voting\.rewards="
+    with pytest.raises(NothingToLearn, match=message) if stops else nullcontext():
+        _check_programs(auto(), groups, SimpleNamespace(values=lambda refs, purpose: refs))
 
 
 @pytest.mark.parametrize(
