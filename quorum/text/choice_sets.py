@@ -19,7 +19,7 @@ _FIRST_LETTERS = str.maketrans({"а": "a", "α": "a", "أ": "ا"})
 _OPENING = re.compile(r"(?:(?:options?|choices?|选项) ?)?[(\[]?")
 _CLOSING = re.compile(r"[번番]?[.):\]]*")
 _BEFORE_TEXT = re.compile(r"[번番]?[.):\]、]* ?(?:[-–—] |\()?")
-_SEPARATOR = re.compile(r"[.。]?(?:\Z|(?:[ ,;、،&和与及と와과및]|(?<= )(?:and|und|et|y|и|و) )++)")
+_SEPARATOR = re.compile(r"[.。]?(?:\Z|(?>[ ,;、،&和与及と와과및]|(?<= )(?:and|und|et|y|и|و) )++)")
 
 _Reader = Callable[[str, int, str, str], int | None]
 """Takes an answer, a position, a label and its text. Returns the end of that choice if it stands at the position."""

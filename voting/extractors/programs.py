@@ -34,8 +34,8 @@ def split_at_program(reply: str) -> tuple[str, str] | None:
     The result is None if the reply has no program, has the output of its last one, or only calculates with it.
 
     Example:
-        >>> split_at_program("Here:\\n```python\\nprint(2)\\n```\\nIt prints 2."), split_at_program("It is 2.")
-        (('Here:\\n', '\\nIt prints 2.'), None)
+        >>> split_at_program("Here:\\n```python\\nprint(input())\\n```\\nIt echoes."), split_at_program("It is 2.")
+        (('Here:\\n', '\\nIt echoes.'), None)
     """
     if not any(map(reply.__contains__, _HINTS)):
         return None

@@ -111,7 +111,13 @@ def test_label_and_text_are_one_answer_in_any_numbering(judge: Judge, prompt: st
 
 @pytest.mark.parametrize(
     "question",
-    ["From 9 A.M. to 44 B.C.", "If A:B = 2:3 and B:C = 4:5", "Join (0, 1) and (3, 2) by a line.", "1.5 or\n2.5?"],
+    [
+        "From 9 A.M. to 44 B.C.",
+        "If A:B = 2:3 and B:C = 4:5",
+        "Join (0, 1) and (3, 2) by a line.",
+        "1.5 or\n2.5?",
+        "1. Add.\n2. Sort.",
+    ],
 )
 def test_formulas_and_abbreviations_are_no_choices(question: str) -> None:
     assert listed_choices(question) == {}
