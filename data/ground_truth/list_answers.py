@@ -44,10 +44,10 @@ def holds_values(cells: Iterable[str]) -> bool:
 
 
 def with_literal(accepted: tuple[str, ...], cell: str, *, is_value: bool) -> tuple[str, ...]:
-    """Return the answers of a cell that holds a literal. A list of aliases also accepts the list as a whole."""
+    """Return the answers of a cell that holds a literal. A list that Python printed is also right as a whole."""
     if is_value:
         return (cell,)
-    return (*accepted, cell) if cell.startswith("[") and cell not in accepted else accepted
+    return (*accepted, cell) if cell.startswith("['") and cell not in accepted else accepted
 
 
 def _may_be_aliases(value: Any) -> bool:

@@ -170,7 +170,7 @@ class Grader:
             return references
         readable = [reference for reference in references if unstyled(reference)]
         if not readable or not (choices := self._declared(name).choices):
-            return readable
+            return [*readable, repr(readable)] if len(readable) > 1 else readable  # The list may be one value.
         readable = [with_standard_labels(reference, choices) for reference in readable]
         extract = extractor_of(self._section, self._extractors.get(name))
         return [*readable, *(other for one in readable for other in other_names(one, choices, extract))]

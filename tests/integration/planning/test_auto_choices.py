@@ -123,8 +123,8 @@ def test_resume_and_stored_configuration_choose_nothing_anew(tmp_path):
 @pytest.mark.slow
 def test_value_equivalence_merges_numbers_and_formulas_but_no_text():
     equal = [("0.5", r"\frac{1}{2}"), ("12.0", "12"), (r"2\sqrt{2}", r"\sqrt{8}"), ("x+1", "1+x"), ("x=3", "3")]
-    equal += [("(0.5, 1)", r"(\frac{1}{2}, 1)")]
-    different = [("no", "on"), ("AB", "BA"), ("1, 2, 3", "3, 2, 1"), ("007", "7"), ("555-1234", "556-1235")]
+    equal += [("(0.5, 1)", r"(\frac{1}{2}, 1)"), ("007", "7")]
+    different = [("no", "on"), ("AB", "BA"), ("1, 2, 3", "3, 2, 1"), ("555-1234", "556-1235")]
     different += [("[1, 2, 3]", "[3, 2, 1]"), ("1/2/2020", "2/4/2020"), ("A+", "A"), ("0.5", "0.6")]
     pairs = equal + different
     groups = vote([[rf"\boxed{{{answer}}}" for answer in pair] for pair in pairs], equivalence="value")

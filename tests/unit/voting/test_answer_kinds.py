@@ -155,7 +155,8 @@ def test_ground_truth_with_several_choices_needs_all(tmp_path: Path, row: dict[s
 def test_list_of_texts_holds_aliases_unless_its_column_holds_values(tmp_path: Path) -> None:
     rows = [{"question": "Which?", "answer": cell} for cell in ("['a', 'b']", "{'text': 'a'}", "'Answer: a'")]
     answers = ['["a","b"]', "a", "{'text': 'a'}", "'Answer: a'"]
-    assert grade_rows(tmp_path, rows[:1], answers) == [[True, True, False, False]]
+    lists = [rows[0] | {"answer": cell} for cell in ("['a', 'b']", '["a", "b"]', ["a", "b"])]
+    assert grade_rows(tmp_path, lists, answers) == [[True, True, False, False]] * 3
     assert grade_rows(tmp_path, rows, answers) == [[i == right for i in range(4)] for right in (0, 2, 3)]
 
 

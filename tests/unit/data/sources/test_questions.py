@@ -203,7 +203,7 @@ def test_class_labels_become_their_names():
 def test_prepared_copy_has_the_same_question_and_answers(name):
     with pytest.raises(SystemExit, match="0"):
         run(["data", "prepare", "mine", "--from", save([LAYOUTS[name]]).path])
-    assert read(DataSource(path="prepared/mine.parquet")) == [(ASKED, ("C", "wren", '["C", "wren"]'))]
+    assert read(DataSource(path="prepared/mine.parquet")) == [(ASKED, ("C", "wren"))]
 
 
 def test_passage_that_is_shown_only_in_part_is_named():
