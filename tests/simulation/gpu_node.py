@@ -139,7 +139,7 @@ class SimulatedVllm:
         for tag in tags:
             self.book(tag, self.sizes[tag])
 
-    async def generate(self, *_):
+    async def generate(self, *_, priority=0):
         assert (self, "engine kv_cache") in self.gpus[0].bookings(), "the engine generates while it sleeps"
         self.book("activations", self._working)
         yield SimpleNamespace(finished=True, prompt_logprobs=[None, {1: SimpleNamespace(logprob=0.0)}])

@@ -189,6 +189,12 @@ def test_an_override_or_a_run_that_does_not_select_only_gets_a_warning(run, over
 
 
 @pytest.mark.slow
+def test_programs_stop_the_run_in_the_pilot(run):
+    with pytest.raises(NothingToLearn, match=r"32 of the pilot's 32 replies .* are programs.* voting\.rewards="):
+        run(lambda *_: "def f():\n return 2")
+
+
+@pytest.mark.slow
 def test_a_clear_failure_stops_before_the_evaluation(run, tmp_path):
     with pytest.raises(NothingToLearn, match=r"32 of .* 32 .* rollout.max_completion_tokens=128"):
         run(lambda *_: "." * 99)
