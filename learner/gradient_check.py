@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 
@@ -83,6 +84,7 @@ def check_gradient(models: LearnerModels) -> None:
     project = Projector(largest, engine.device)
     summed = plain = _accumulate(models, project)
     delivered = torch.stack([project(gradient) for gradient in engine.gradients()])
+    results = [_require_sum(delivered, summed, list(trained))] if summed.isfinite().all() else []
     engine.discard()
     if is_compiled := has_compiled_layers(models.model):
         with torch.compiler.set_stance("force_eager"):
@@ -92,13 +94,8 @@ def check_gradient(models: LearnerModels) -> None:
     if not plain.isfinite().all():
         logger.warning("The gradient check was skipped, because the model's gradient is not finite.")
         return
-    errors = _relative_errors(delivered, summed)
-    name = list(trained)[int(errors.argmax())].removeprefix("model.")
-    results = [_require(f"Against the sum over the ranks, the error of {name}", errors.max(), SUM_TOLERANCE)]
     if is_compiled and plain.any():
-        errors = _relative_errors(delivered, plain)[plain.any(dim=1)]
-        typical = errors.quantile(PLAIN_SHARE, interpolation="lower")
-        results.append(_require("Against plain layers, the typical error", typical, PLAIN_TOLERANCE))
+        results.append(_require_plain(delivered, plain))
     if dist.get_rank() == 0:
         logger.info("The gradient check passed in %.2f s. %s.", time.monotonic() - began, ". ".join(results))
 
@@ -146,6 +143,18 @@ def _backward(models: LearnerModels, batch: Collated, project: Projector, *, is_
             hooks.enter_context(parameter.register_hook(partial(record, row)))
         engine.backward(loss, is_last=is_last)
     return own / loss_factors[0]
+
+
+def _require_sum(delivered: Tensor, summed: Tensor, names: Sequence[str]) -> str:
+    errors = _relative_errors(delivered, summed)
+    name = names[int(errors.argmax())].removeprefix("model.")
+    return _require(f"Against the sum over the ranks, the error of {name}", errors.max(), SUM_TOLERANCE)
+
+
+def _require_plain(delivered: Tensor, plain: Tensor) -> str:
+    errors = _relative_errors(delivered, plain)[plain.any(dim=1)]
+    typical = errors.quantile(PLAIN_SHARE, interpolation="lower") if errors.isfinite().all() else errors.max()
+    return _require("Against plain layers, the typical error", typical, PLAIN_TOLERANCE)
 
 
 def _relative_errors(found: Tensor, expected: Tensor) -> Tensor:

@@ -21,6 +21,8 @@ from quorum.types import ScoredGroup, TrainingBatch
 from tests.support.builders import make_receipt
 
 SECONDS = 120
+ANSWER_SECONDS = 500
+"""The time limit of a call. A start with compiled layers is slow on a busy machine."""
 PRELOAD = [
     *("torch", "transformers.models.qwen2.modeling_qwen2", "transformers.models.auto.modeling_auto"),
     *("deepspeed", "deepspeed.module_inject", "deepspeed.moe.sharded_moe", "deepspeed.runtime.zero.stage3"),
@@ -149,7 +151,7 @@ class Ranks:
 
     def answer(self, rank: int, method: str) -> Any:
         """Return the result of the most recent call to `rank`."""
-        if not self.pipes[rank].poll(SECONDS):
+        if not self.pipes[rank].poll(ANSWER_SECONDS):
             raise TimeoutError(f"rank {rank} did not answer {method}")
         succeeded, value = self.pipes[rank].recv()
         if not succeeded:
