@@ -25,6 +25,7 @@ _BELOW_ZERO = rf"(?:\s?°[CF]?| (?:{'|'.join(_TABLE['degrees'])}))? ({'|'.join(_
 BELOW_ZERO = re.compile(_BELOW_ZERO, re.IGNORECASE)
 """Matches the words after a number that make it negative. Its group omits the unit."""
 _NEGATIVE = re.compile(rf"(?i)[-−]?([0-9][0-9.,/]*){_BELOW_ZERO}")
+_SIGN_IN_WORDS = re.compile(r"(?i)(?:negative|minus) ([0-9][0-9.,/]*)")
 _CHANGED_VALUE = re.compile(rf"(?i)[0-9](?:{_BELOW_ZERO}| (?:{'|'.join(_TABLE['changes_value'])})\Z)")
 _STERLING = re.compile(r"£|\\sterling|GBP")
 _WEIGHT = re.compile(r"(?i)(?<![a-z])(?:lbs?|oz|ounces?)\b")
@@ -41,7 +42,7 @@ def is_product(text: str) -> bool:
 
 
 def as_negative(answer: str) -> str:
-    """Write an answer such as "5 degrees below zero" as a negative number. Return any other answer unchanged.
+    """Write an answer such as "5 below zero" or "negative 5" as a negative number. Return any other unchanged.
 
     "Below freezing" is unchanged, because water freezes at 32 degrees Fahrenheit.
 
@@ -49,7 +50,10 @@ def as_negative(answer: str) -> str:
         >>> as_negative("5 degrees below zero"), as_negative("5 below freezing")
         ('-5', '5 below freezing')
     """
-    found = _NEGATIVE.fullmatch(" ".join(_STYLE.sub(" ", answer).split()))
+    text = " ".join(_STYLE.sub(" ", answer).split())
+    if signed := _SIGN_IN_WORDS.fullmatch(text):
+        return f"-{signed[1]}"
+    found = _NEGATIVE.fullmatch(text)
     return f"-{found[1]}" if found and "freezing" not in found[2].lower() else answer
 
 

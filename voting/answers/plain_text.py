@@ -23,7 +23,7 @@ _WORD = re.compile(r"[^\W\d_]{3}")
 _CODE = re.compile(
     r"(?:[0-9.]+|[A-Z]{2,})(?:-[0-9.]+)+|[A-Z](?:-[A-Z]){2,}|(?=.*[A-Za-z][0-9])[A-Za-z0-9-]+"
     r"|[0-9]+([./])[0-9]+(?:\1[0-9]+)+|(?:[0-9]+[ -])?[A-Z][a-z]{2}[ -][0-9][0-9 ,-]*"
-    r"|(?![Nn]egative |[Mm]inus )[A-Za-z]{3,} [0-9]+"
+    r"|[A-Za-z]{3,} [0-9]+"
 )
 """Matches a code, a range or a date, such as "555-0199", "A-C-B", "H2O", "top 3", "1.5-2" or "3/4/2020"."""
 TRUTH_VALUES = {"yes": "true", "true": "true", "no": "false", "false": "false"}
