@@ -43,29 +43,30 @@ class RunResult:
     def figures(self) -> dict[str, float]:
         """Return the summary metrics that `quorum train` prints as JSON in its last line of output.
 
-        `seconds` is the duration. The other names end in `_before` for the first evaluation, `_after` for the last
-        evaluation, or `_gain` for the difference:
+        `seconds` is the duration. The other names end in `_before` for the base model or a fork's checkpoint, `_after`
+        for the exported model, or `_gain` for the difference:
 
         - `accuracy` is the accuracy of one sampled answer (avg@n), and `majority` that of the majority answer (maj@n).
         - `greedy` is the accuracy of greedy decoding. It is omitted for an evaluation without greedy completions.
         - `answered` is the fraction of completions that have an answer.
 
-        All of them cover only the evaluation prompts that have ground truth. The final values are omitted if the last
-        evaluation has not been scored. Gains are given for `accuracy` and `majority`, and only if at least two
+        All of them cover only the evaluation prompts that have ground truth. The final values are omitted if the
+        exported model has no score. Gains are given for `accuracy` and `majority`, and only if at least two
         evaluations used the current evaluation prompts.
 
-        With `checkpoint.export=best`, `_after` describes the selected model, and `selected_step` gives its step.
+        With `checkpoint.export=best`, `selected_step` gives the exported model's step.
         """
         view = RunReader(self.path)
-        scored, ends, found = view.evaluations, {}, {"seconds": self.seconds}
-        if len(scored) > 1 or (scored and scored[0]["step"] == 0):
-            ends["before"] = scored[0]
-        if scored and scored[-1]["step"] == max(view.evaluation_files, default=None):
-            ends["after"] = scored[-1]
+        found = {"seconds": self.seconds}
         if view.selection is not None:
-            found["selected_step"] = view.selection.step
-            if selected := [row for row in scored if row["step"] == view.selection.step]:
-                ends["after"] = selected[0]
+            found["selected_step"] = view.judged_step
+        scored = {row["step"]: row for row in view.evaluations}
+        first, last = view.compared_steps()
+        if not view.has_export:  # A run that only generates is described by its last evaluation.
+            last = max(view.evaluation_files, default=last)
+        has_baseline = len(scored) > 1 or first == view.start_step
+        steps = {"before": first, "after": last} if has_baseline else {"after": last}
+        ends = {when: scored[step] for when, step in steps.items() if step in scored}
         for when, row in ends.items():
             evaluation = read_evaluation(view, row["step"])
             values = {"accuracy": row["eval/average_accuracy"], "majority": row["eval/majority_accuracy"]}

@@ -291,6 +291,15 @@ def migrated_choice(row: Record) -> dict[str, Any]:
     return {"kind": next(implied, "planned"), **row}
 
 
+def migrated_final_step(info: Record, latest_checkpoint: str) -> int | None:
+    """Return `final_step` of a run.json. Up to 0.10, only the checkpoint's name shows where a restarted run ended."""
+    if "final_step" in info:
+        return None if info["final_step"] is None else int(info["final_step"])
+    number = latest_checkpoint.removeprefix("step-")
+    may_have_lost_steps = info.get("state") == "done" and (info.get("restarts") or info.get("reached_hours"))
+    return int(number) if may_have_lost_steps and number.isdecimal() else None
+
+
 def migrated_tracker(entry: Record) -> dict[str, Any]:
     """Return an entry of sinks.json with `kept` and `sent`. The first format held only the tracker's own fields."""
     return {"sent": None, **entry} if isinstance(entry.get("kept"), dict) else {"kept": dict(entry), "sent": None}

@@ -168,6 +168,7 @@ def _attempt(attempts: Attempts) -> int:
     If the run stops early, a checkpoint is saved where possible, and the exception propagates.
     """
     signals = attempts.signals
+    attempts.run_dir.record_final_step(None)  # The export of an earlier attempt may have failed.
     with attempts.open() as loop:
         try:
             loop.train()
@@ -185,6 +186,7 @@ def _attempt(attempts: Attempts) -> int:
                 else:  # A second signal interrupted the step.
                     _LOG.info("Stopped during an update. The last checkpoint and all saved completions are kept.")
             raise
+        attempts.run_dir.record_final_step(loop.state.step)
         if loop.actors.learner is not None:
             with attempts.accountant.spending(SAVING):
                 _export(attempts, loop)

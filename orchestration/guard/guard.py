@@ -27,6 +27,7 @@ from ..monitoring.metrics import METRICS, check_names, format_value
 from ..records.evaluation_identity import attempts_with_other_passes, incomparable_attempts
 from ..records.jsonl import current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from ..records.rollbacks import Rollbacks
+from ..records.run_end import final_step
 from ..records.run_reader import METRICS_FILE
 
 # ---- Detectors. The output of each depends only on the sequence of rows that it has received.
@@ -621,7 +622,7 @@ def rows_of_run(
         names: the metrics to read. None reads all metrics.
         graded: the attempts whose evaluations count. None takes those that have graded answers as the run does now.
     """
-    rollbacks = Rollbacks(path)
+    rollbacks = Rollbacks(path, final_step(path) if branch is None else None)
     rows = [
         row if names is None else supersession_fields(row) | {name: row[name] for name in names if name in row}
         for row in migrated_metrics(stream_rows(path / METRICS_FILE))

@@ -31,6 +31,7 @@ MAX_DIVERSITY_LOSS = 0.04
 """The largest fraction of prompts that may move to the most common answers. Each moved prompt can be a new error."""
 CLEAR = 1.5
 """The number of standard deviations from which a change is not taken for noise."""
+NO_CHECKPOINT = "it has no checkpoint (see checkpoint.keep_best)"
 
 
 @dataclass(frozen=True)
@@ -95,7 +96,7 @@ class Candidates:
             if (score := self.score(step)) is None:
                 ruled_out[step] = self._objection(row) or "its evaluation was not scored"
             elif score > scores[best]:
-                ruled_out[step] = "it has no checkpoint (see checkpoint.keep_best)"
+                ruled_out[step] = NO_CHECKPOINT
         return Selection(step=best, basis=self.basis, candidates=sorted(self.evaluations), ruled_out=ruled_out)
 
     def _objection(self, row: Metrics) -> str:

@@ -100,6 +100,7 @@ class ForkFiles:
         fields = {"state": "done" if is_trial else "interrupted", "message": "", "reached_hours": 0.0, "restarts": 0}
         identity = {"run_id": uuid.uuid4().hex[:12], "copy_id": "", "drivers": (), "submitted_as": ""}
         own = {"branch": self.state.branch, "overrides": (*info.overrides, "run.copy_to="), "steered": {}}
+        own["final_step"] = None
         write_atomic(folder / "run.json", json.dumps(asdict(info) | fields | identity | own, indent=2) + "\n")
 
     def _link_checkpoints(self, folder: Path, *, with_weights: bool) -> None:

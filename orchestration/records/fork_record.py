@@ -8,9 +8,11 @@ from pathlib import Path
 
 from quorum.utils.terminal import counted
 
+from .guard_record import GuardRecord
 from .record_file import read_record
 from .run_dir import resolve_run
 from .store import is_url
+from .stretches import read_stretches
 
 FILE_NAME = "fork.json"
 CHECKPOINT_PATH = re.compile(r"(?:(.*)/)?checkpoints/step-(\d+)/*")
@@ -49,6 +51,19 @@ def first_group_id(run_path: Path) -> int:
     """Return the ID of the group at which the run began to train on its present data."""
     fork = read_fork(run_path)
     return 0 if fork is None else fork.first_group_id
+
+
+def start_step(run_path: Path) -> int:
+    """Return the step after which the run's own training begins. That is 0, except in a fork.
+
+    A fork that has gone back behind its checkpoint begins at that earlier step.
+    """
+    fork = read_fork(run_path)
+    if fork is None:
+        return 0
+    rollbacks = [row.rollback_to for row in GuardRecord(run_path).rows if row.incarnation > fork.incarnation]
+    stretches = [stretch.step for stretch in read_stretches(run_path, after=fork.incarnation)]
+    return min(step for step in (fork.step, *rollbacks, *stretches) if step is not None)
 
 
 def run_of_checkpoint(name: str | Path) -> Path | None:

@@ -39,6 +39,7 @@ from .jsonl import as_fields
 from .observation_column import OBSERVATION, read_observation, stored_observations, stored_values
 from .remote_groups import group_file_names, open_group_file
 from .rollbacks import Rollbacks
+from .run_end import final_step
 
 ARROW_BYTES = (1 << 31) - 1
 """Maximum size in bytes of one column of an Arrow record batch, which uses 32-bit offsets."""
@@ -231,7 +232,7 @@ class ClosedFiles:
 
 def closed_files(run_dir: str | Path, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
     """Return each completed step's Parquet file in step order, without files made obsolete by a restart or rollback."""
-    files, rollbacks = ClosedFiles(run_dir), Rollbacks(run_dir)
+    files, rollbacks = ClosedFiles(run_dir), Rollbacks(run_dir, final_step(run_dir))
     current = (file for file in files.find_new() if file.role is role and files.is_current(file))
     return {file.step: file for file in current if rollbacks.keep(file.step, file.branch, role, file.incarnation)}
 

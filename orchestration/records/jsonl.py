@@ -18,6 +18,7 @@ from typing import Any
 from quorum.types import EndState, GroupKey, Role
 from quorum.utils.storage import append, storage_errors
 
+from .run_end import final_step
 from .stretches import read_stretches
 
 Row = Mapping[str, Any]
@@ -258,10 +259,16 @@ def read_ledger(run_path: str | Path, steps: range | None = None) -> list[Ledger
     """
     best: dict[tuple[int, int], tuple[int, LedgerRow]] = {}
     stretches = read_stretches(run_path)
+    end = final_step(run_path)
+    last_branch = (
+        0 if end is None else max((row["branch"] for row in stream_rows(Path(run_path) / FILE_NAME)), default=0)
+    )
     for fields in stream_rows(Path(run_path) / FILE_NAME):
         incarnation = fields.pop("incarnation")
         if any(incarnation < stretch.incarnation and fields["step"] >= stretch.step for stretch in stretches):
             continue  # With another batch size, the stretch may never record this group again.
+        if end is not None and fields["step"] >= end and fields["branch"] == last_branch:
+            continue
         if steps is not None and fields["step"] not in steps:
             best.pop((fields["branch"], fields["group_id"]), None)
             continue

@@ -16,7 +16,9 @@ GUARD_FILE = "guard.jsonl"
 class Rollbacks:
     """The rollbacks that a run's collapse guard has recorded so far, and the run's stretches."""
 
-    def __init__(self, run_dir: str | Path) -> None:
+    def __init__(self, run_dir: str | Path, final_step: int | None = None) -> None:
+        """Read the records. With `final_step`, everything after that many steps is discarded too."""
+        self._final_step = math.inf if final_step is None else final_step
         rows = stream_rows(Path(run_dir) / GUARD_FILE)
         self._targets = [(row["branch"], row["rollback_to"]) for row in rows if row.get("rollback_to") is not None]
         self._stretches = read_stretches(run_dir)
@@ -28,6 +30,8 @@ class Rollbacks:
         A stretch that begins at step N does the same to the attempts before it.
         """
         num_steps = step + (role in (Role.TRAIN, Role.TEACHER))
+        if num_steps > self._final_step:
+            return False
         if any(incarnation < stretch.incarnation and num_steps > stretch.step for stretch in self._stretches):
             return False
         return all(number < branch or num_steps <= target for number, target in self._targets)

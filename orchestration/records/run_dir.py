@@ -107,6 +107,8 @@ class RunInfo:
     """The stored form of `lineage`. It is empty until the first resume."""
     reached_hours: float = 0.0
     """The value of `run.max_hours` that has ended the run, or 0 if none has."""
+    final_step: int | None = None
+    """The number of steps after which training has ended, or None while it may go on. Later rows are superseded."""
 
     @property
     def lineage(self) -> tuple[str, ...]:
@@ -259,6 +261,11 @@ class RunDir:
     def record_time_limit(self, hours: float) -> None:
         """Record in `run.json` that this value of `run.max_hours` has ended the training."""
         self._write_info(reached_hours=hours)
+
+    def record_final_step(self, step: int | None) -> None:
+        """Record in `run.json` that training has ended after `step` steps. None records that it goes on."""
+        if step != self.info.final_step:
+            self._write_info(final_step=step)
 
     def set_address(self, address: str) -> None:
         """Save the address of the run's Ray cluster in `run.json`."""
@@ -455,6 +462,7 @@ def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str
         "commit": commit(),
         "steered": {},
         "reached_hours": 0.0,
+        "final_step": None,
     }
 
 

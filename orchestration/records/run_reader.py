@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from quorum.configs.schema import RunConfig
+from quorum.migration import HEALTH
 from quorum.types import Role
 
 from .evaluation_identity import (
@@ -21,11 +22,13 @@ from .evaluation_identity import (
     earlier_curves,
     last_graded_attempts,
 )
+from .fork_record import start_step
 from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from .remote_groups import has_group_file
 from .rollbacks import Rollbacks
 from .run_config import stored_config
+from .run_end import final_step
 from .selection_record import Selection, read_selection
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
@@ -39,7 +42,9 @@ class RunReader:
     """Reads a run's configuration, completions and metrics. The run may be active, killed or from an older release.
 
     If a restart or rollback repeated a step, only the newest records of that step are returned. Steps that a rollback
-    has discarded are omitted. Groups are streamed in small batches and metrics are stored as numeric columns, so that
+    has discarded are omitted, and so are those after a finished run's end.
+
+    Groups are streamed in small batches and metrics are stored as numeric columns, so that
     long runs need little memory.
     """
 
@@ -64,11 +69,38 @@ class RunReader:
         """The model that the finished run has selected. None if the run is unfinished or exported its last model."""
         return read_selection(self.path) if self.info.get("state") == "done" else None
 
-    def compared_steps(self, steps: Sequence[int]) -> tuple[int, int]:
-        """Return the two evaluated `steps` that reports compare: the first, and the selected or else the last."""
-        if self.selection is not None and self.selection.step in steps[1:]:
-            return steps[0], self.selection.step
-        return steps[0], steps[-1]
+    @property
+    def has_export(self) -> bool:
+        """Whether the run has finished, and has written its model."""
+        return self.info.get("state") == "done" and self.config.run.mode != "rollout_only"
+
+    @cached_property
+    def judged_step(self) -> int:
+        """The number of steps of the model that all of the run's results describe.
+
+        That is the exported model. In a run without an export, it is the latest scored, or else evaluated, one.
+        """
+        if self.selection is not None:
+            return self.selection.step
+        if self.has_export and self.steps_done:
+            return self.steps_done
+        scored = [row["step"] for row in self.evaluations]
+        return max(scored or self.evaluation_files or self.series(HEALTH), default=0)
+
+    @cached_property
+    def start_step(self) -> int:
+        """The number of steps that the run has inherited as a fork."""
+        return start_step(self.path)
+
+    @cached_property
+    def baseline_step(self) -> int:
+        """The step with which the judged model is compared: the run's start, or else its first evaluation."""
+        steps = [row["step"] for row in self.evaluations] or [*self.evaluation_files]
+        return self.start_step if self.start_step in steps else min(steps, default=self.start_step)
+
+    def compared_steps(self, between: tuple[int, int] | None = None) -> tuple[int, int]:
+        """Return the steps of the two models that a report compares. `between` is the user's choice."""
+        return between or (self.baseline_step, self.judged_step)
 
     def files(self, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
         """Return the Parquet file that holds each finished step's completions, keyed by step in ascending order.
@@ -124,8 +156,10 @@ class RunReader:
     @cached_property
     def steps_done(self) -> int:
         """Number of training steps that the run has completed. It can decrease after a restart or rollback."""
+        if (last := final_step(self.path)) is not None:
+            return last
         places = [(file.branch, file.incarnation, step) for step, file in self.files().items()]
-        return max(places, default=(0, 0, -1))[-1] + 1
+        return max(places, default=(0, 0, self.start_step - 1))[-1] + 1
 
     def rows(self, name: str, role: Role | None = None, steps: range | None = None) -> dict[int, list[Row]]:
         """Read a JSON Lines file of the run, such as `audit/prompts.jsonl`, and return its rows by step.
@@ -161,7 +195,7 @@ class RunReader:
 
     @cached_property
     def _rollbacks(self) -> Rollbacks:
-        return Rollbacks(self.path)
+        return Rollbacks(self.path, final_step(self.path))
 
     def prompt_rows(self, role: Role) -> PromptRows:
         """Read the ground-truth scores of each training or evaluation prompt. In a step, a prompt's last row counts."""

@@ -24,7 +24,7 @@ from ..types import Role
 from ..utils.terminal import counted
 
 Between = tuple[int, int] | None
-"""The steps of the two evaluations to compare. None selects the first and the last."""
+"""The steps of the two evaluations to compare. None selects those of `RunReader.compared_steps`."""
 Measure = Literal[
     "greedy", "average", "majority", "answered", "cut_off", "right_if_answered", "greedy_answered", "greedy_cut_off"
 ]
@@ -281,14 +281,13 @@ class EvaluationPair:
 
 
 def compare_evaluations(run: RunReader, between: Between = None) -> EvaluationPair | None:
-    """Compare the evaluations at the two steps in `between`, by default those of `RunReader.compared_steps`.
+    """Compare the evaluations at the two steps in `between`, by default the baseline and the judged model.
 
-    If any evaluation was scored against ground truth, the default considers only scored evaluations. The result is None
-    if the run has fewer than two evaluations to compare.
+    The default gives None unless the judged model is the later one, and both were evaluated and scored alike.
     """
-    steps = between or [row["step"] for row in run.evaluations] or [*run.evaluation_files]
-    if len(steps) < 2:
+    first, last = run.compared_steps(between)
+    steps = {row["step"] for row in run.evaluations} or run.evaluation_files.keys()
+    if between is None and not (first < last and last in steps):
         return None
-    first, last = run.compared_steps(steps)
-    num_candidates = 1 if run.selection is None else len(run.selection.candidates) - 1
-    return EvaluationPair(read_evaluation(run, first), read_evaluation(run, last), num_candidates)
+    candidates = [] if run.selection is None else [step for step in run.selection.candidates if step > first]
+    return EvaluationPair(read_evaluation(run, first), read_evaluation(run, last), max(1, len(candidates)))

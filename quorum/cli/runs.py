@@ -20,7 +20,7 @@ def report(
         tuple[int, int] | None,
         typer.Option(
             metavar="STEP STEP",
-            help="The steps of the two evaluations to compare.  [default: the first and the last]",
+            help="The steps of the two evaluations to compare.  [default: the run's start and its exported model]",
         ),
     ] = None,
 ) -> None:

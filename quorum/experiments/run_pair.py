@@ -55,14 +55,19 @@ def compare_two_runs(paths: Mapping[str, Path]) -> str:
 
 
 def _compared_step(name: str, run: RunReader) -> int:
-    """Return the step of the model that a run has selected, or else of its last evaluation."""
+    """Return the step of the run's judged model. Raise DataError if it has no evaluation."""
     if run.info.get("state") not in ("done", "stopped"):
         raise DataError(f"Run {name} has not finished, so it has no model to compare. Resume it, or wait for its end.")
     if not run.evaluation_files:
         raise DataError(f"Run {name} has no evaluation to compare. Score its model with `quorum eval` instead.")
     if run.config.run.mode != "train" or not run.steps_done:
         return min(run.evaluation_files)
-    return max(run.evaluation_files) if run.selection is None else run.selection.step
+    if run.judged_step not in run.evaluation_files:
+        raise DataError(
+            f"Run {name} has exported {model_name(run.judged_step)}, but holds no evaluation of it. Score that model "
+            "with `quorum eval` instead."
+        )
+    return run.judged_step
 
 
 def _describe_side(name: str, run: RunReader, step: int) -> str:

@@ -194,7 +194,7 @@ class _AnswerSource:
         found |= {one: checkpoint_of_step(self._path, one)[0] if one in (steps or kept) else None for one in kept}
         # After a resume that has not finished, model/ still holds the weights of an earlier step.
         if self.reader.info.get("state") == "done" and (self._path / "model").is_dir():
-            found[last if self.reader.selection is None else self.reader.selection.step] = self._path / "model"
+            found[self.reader.judged_step] = self._path / "model"
         found.pop(BASE, None)
         wanted = sorted(set(steps) or self._default_steps({*kept, last} & set(found)))
         if not found and self._has_other_answers:

@@ -35,6 +35,7 @@ from quorum.orchestration.records.group_table import (
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.step_ranges import parse_steps
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.resolve import winning_answers
@@ -119,6 +120,13 @@ class RunIndex:
         index = self._roles.setdefault(role, RoleIndex(self.run, role))
         index.refresh()
         return index
+
+    def compared_steps(self, role: Role) -> tuple[int, int]:
+        """Return the steps of the baseline and of the judged model, whether or not their files can be read."""
+        with suppress(QuorumError):  # The viewer also opens a run that has lost its configuration.
+            return RunReader(self.run).compared_steps()
+        steps = closed_files(self.run, role)
+        return min(steps, default=0), max(steps, default=0)
 
     def newest(self, role: Role) -> RoleIndex | None:
         """Return an index of enough of the newest steps to fill a page, or None if the whole index is nearly ready."""

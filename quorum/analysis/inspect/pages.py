@@ -322,12 +322,14 @@ def _default_role(runs: Sequence[RunIndex]) -> Role:
 
 
 def _default_sides(runs: Sequence[RunIndex], role: Role) -> dict[str, str]:
-    """Return both runs, or else one run's first and last evaluation, or the two halves of its other steps."""
+    """Return the evaluations that the report compares. For other roles, return both runs or one run's two halves."""
+    if role in (Role.EVAL, Role.GREEDY):
+        first, last = zip(*(run.compared_steps(role) for run in runs), strict=True)
+        left = last[0] if len(runs) > 1 else first[0]
+        return {"a": f"0:{left}", "b": f"{len(runs) - 1}:{last[-1]}"}
     steps = [*runs[0].of(role).files]
     if len(runs) > 1 or len(steps) < 2:
         return {"a": "0:", "b": f"{len(runs) - 1}:"}
-    if role in (Role.EVAL, Role.GREEDY):
-        return {"a": f"0:{steps[0]}", "b": f"0:{steps[-1]}"}
     middle = steps[len(steps) // 2]
     return {"a": f"0:{steps[0]}..{middle}", "b": f"0:{middle}.."}
 

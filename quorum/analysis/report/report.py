@@ -32,7 +32,7 @@ from ...types import Role
 from ...utils.outputs import has_text, require_replaceable
 from ...utils.storage import write_atomic
 from ..charts import Series, Shown, line_chart, number, share, stacked_chart
-from ..evaluation import Between
+from ..evaluation import Between, model_name
 from . import time_account
 from .report_page import answer_html, card, cut, page, prose, section, table, tile, tradeoff_section
 from .rewards import reward_plots
@@ -104,7 +104,7 @@ def write_report(run_dir: str | Path, between: Between = None) -> Path:
 
     Args:
         run_dir: the run directory.
-        between: the steps of the two evaluations to compare. None selects the first and the last.
+        between: the steps of the two evaluations to compare. None selects the run's start and its export.
 
     Returns:
         The path of the report.
@@ -145,7 +145,7 @@ def render(view: RunView, between: Between = None) -> str:
         section(
             TITLE,
             _paragraph(found.sentences)
-            + _tiles(view)
+            + _tiles(view, between)
             + table(TABLE_HEAD, found.rows, {1, 2, 3}, css="verdict")
             + _paragraph(found.notes, "note"),
         ),
@@ -153,7 +153,7 @@ def render(view: RunView, between: Between = None) -> str:
         section("Evaluation", _evaluation_table(view), "Accuracy in percent, with 95% intervals over prompts."),
         section(
             "The same prompts, before and after",
-            "".join(map(_render_sample, view.samples())),
+            "".join(map(_render_sample, view.samples(between))),
             "Ordered from the largest gain to the largest loss.",
         ),
         *changed,
@@ -178,25 +178,37 @@ def _paragraph(texts: Iterable[str], css: str = "lead") -> str:
     return f'<p class="{css}">{" ".join(parts)}</p>' if parts else ""
 
 
-def _tiles(view: RunView) -> str:
-    tiles = []
-    if view.evaluations:
-        first, last = view.evaluations[0], view.evaluations[-1]
-        last = next((row for row in view.evaluations if view.selection and row["step"] == view.selection.step), last)
-        n = last["macro"]["num_completions"]
-        for kind, title in (("greedy", "greedy accuracy"), ("average", f"avg@{n}"), ("majority", f"maj@{n}")):
-            if (name := f"eval/{kind}_accuracy") in first and name in last:
-                tiles.append(tile(f"{_evaluation_name(view)} {title}", share(last[name]), f"from {share(first[name])}"))
-    elif view.health:
-        before, after = (share(view.health[step]) for step in view.compared_steps([*view.health]))
-        tiles.append(tile("Label-free estimate (eval/health)", after, f"from {before}"))
+def _model_tiles(view: RunView, between: Between) -> list[str]:
+    """Render the scores of the model that the verdict describes."""
+    first, last = view.compared_steps(between)
+    scored = {row["step"]: row for row in view.evaluations}
+
+    def model_tile(title: str, before: float, after: float) -> str:
+        return tile(title, share(after), model_name(last) if first == last else f"from {share(before)}")
+
+    if not scored:
+        health = view.compared_values(view.health, between)
+        return [model_tile("Label-free estimate (eval/health)", *health)] if health else []
+    if first not in scored or last not in scored:
+        return []
+    n = scored[last]["macro"]["num_completions"]
+    titles = {"greedy": "greedy accuracy", "average": f"avg@{n}", "majority": f"maj@{n}"}
+    return [
+        model_tile(f"{_evaluation_name(view)} {title}", scored[first][name], scored[last][name])
+        for kind, title in titles.items()
+        if (name := f"eval/{kind}_accuracy") in scored[first] and name in scored[last]
+    ]
+
+
+def _tiles(view: RunView, between: Between) -> str:
+    tiles = _model_tiles(view, between)
     if ends := view.agreement():
         tiles.append(tile("Agreement", share(ends[1]), f"from {share(ends[0])}"))
     if labels := view.label_accuracy():
         value, _, prompts = labels[1].partition(" ")
         tiles.append(tile("Pseudo-label accuracy", value, f"{prompts}, from {labels[0]}"))
     tiles.append(tile("Steps", f"{view.steps_done:,}", _planned_length(view.config.run)))
-    if seconds := view.series("time/step_seconds").values():
+    if seconds := view.own_step_seconds():
         total = sum(seconds)
         tiles.append(tile("Training time", clock(total), f"{number(total / len(seconds))} s per step"))
     return f'<div class="tiles">{"".join(tiles)}</div>'
@@ -299,10 +311,10 @@ A single step has too few prompts for a reliable curve.
 def _threshold_section(view: RunView) -> str:
     """Plot the accuracy on prompts whose agreement reaches a threshold, as a function of that threshold.
 
-    The plots cover the first evaluation, the last evaluation and the last training steps.
+    The plots cover the two compared evaluations and the last training steps.
     """
     evaluated, trained = view.threshold_curves(Role.EVAL), view.threshold_curves(Role.TRAIN)[-STEPS_POOLED:]
-    curves = {f"Evaluation after {row['step']} steps": row for row in (*evaluated[:1], *evaluated[-1:])}
+    curves = {f"Evaluation after {row['step']} steps": row for row in evaluated if row["step"] in view.compared_steps()}
     if trained:
         first, last = trained[0]["step"] + 1, trained[-1]["step"] + 1
         curves[f"Training, steps {first}" + (f" to {last}" if last > first else "")] = pooled(trained)

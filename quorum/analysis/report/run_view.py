@@ -139,6 +139,15 @@ class RunView(RunReader):
         values, (first, last) = self.series(name), self.end_steps(name)
         return (fmean(values[step] for step in first), fmean(values[step] for step in last)) if values else None
 
+    def compared_values(self, values: Mapping[int, float], between: Between = None) -> tuple[float, float] | None:
+        """Return a metric's values for the two compared models, or None if the later one lacks it."""
+        first, last = self.compared_steps(between)
+        return (values.get(first, values[min(values)]), values[last]) if last in values else None
+
+    def own_step_seconds(self) -> list[float]:
+        """Return the duration of each step that the run has trained itself, as opposed to a fork's parent."""
+        return [seconds for step, seconds in self.series("time/step_seconds").items() if step >= self.start_step]
+
     def agreement(self) -> tuple[float, float] | None:
         """Return the policy's agreement with its own majority in the first and the last steps, whatever the labels."""
         has_own_vote = self.config.voting.uses_own_vote and not any(self.series("vote/num_revealed_labels").values())
@@ -161,13 +170,14 @@ class RunView(RunReader):
     def transitions(self, between: Between = None) -> Transitions | None:
         """Compare two evaluations and find the prompts whose majority answer became or stayed right or wrong.
 
-        The result is None if the run has fewer than two scored evaluations.
+        By default, the result is None unless the judged model is scored, and is later than the baseline.
 
         Raises:
             DataError: a step in `between` has no scored evaluation.
         """
-        steps = between or [row["step"] for row in self.evaluations]
-        return transitions(self.path, *self.compared_steps(steps)) if len(steps) > 1 else None
+        first, last = self.compared_steps(between)
+        is_scored = any(row["step"] == last for row in self.evaluations)
+        return transitions(self.path, first, last) if between or (first < last and is_scored) else None
 
     @cached_property
     def histories(self) -> Mapping[str, Sequence[tuple[int, bool, str | None]]]:
@@ -217,17 +227,22 @@ class RunView(RunReader):
         table = read_file(files[max(files)].path, ("prompt_id", "prompt_text"))
         return dict(zip(*table.to_pydict().values(), strict=True))
 
-    def samples(self) -> list[SamplePrompt]:
+    def samples(self, between: Between = None) -> list[SamplePrompt]:
         """Pick `report.num_sample_prompts` prompts to show before and after training, sorted by gain, best first.
 
-        The first and the last evaluation are compared. With fewer than two evaluations, the first and the last training
-        step are used. The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
+        The evaluations of `compared_steps` are compared. With fewer than two evaluations, the first and the last
+        training step are used.
+
+        The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
         """
         count, files = self.config.report.num_sample_prompts, self.evaluation_files
         files = files if len(files) > 1 else self.example_files() or files
         if not files or count == 0:
             return []
-        first, last = (files[step] for step in self.compared_steps(sorted(files)))
+        steps = self.compared_steps(between) if len(self.evaluation_files) > 1 else (min(files), max(files))
+        if not files.keys() >= set(steps) or (steps[0] >= steps[1] and len(files) > 1 and not between):
+            return []
+        first, last = (files[step] for step in steps)
         before, after = _read_samples(first), _read_samples(last) if last != first else {}
         audited = [self.audited_prompts.get(file.step, {}) if file.role is Role.EVAL else {} for file in (first, last)]
 

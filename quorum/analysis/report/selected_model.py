@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorum.orchestration.guard.guard import HEALTH
-from quorum.orchestration.guard.selection import SAMPLED
+from quorum.orchestration.guard.selection import NO_CHECKPOINT, SAMPLED
 from quorum.orchestration.records.export_evidence import UNVERIFIED, is_verified, review_command
 from quorum.orchestration.records.jsonl import needs_reference
 from quorum.orchestration.records.model_folder import has_model
@@ -37,13 +37,8 @@ def describe_export(run: RunReader) -> list[str]:
     return [*said[:1], *_describe_unverified(run), *said[1:]]
 
 
-def _has_final_export(run: RunReader) -> bool:
-    return run.info.get("state") == "done" and run.config.run.mode != "rollout_only"
-
-
 def _describe_unverified(run: RunReader) -> list[str]:
-    step = run.steps_done if run.selection is None else run.selection.step
-    if not _has_final_export(run) or is_verified(run, step):
+    if not run.has_export or is_verified(run, run.judged_step):
         return []
     return [UNVERIFIED, f"To check it, run `{review_command(run.config, shell_quote(run.path))}`."]
 
@@ -52,7 +47,7 @@ def _describe_unselected(run: RunReader) -> list[str]:
     """Say what `model/` holds if the run has not finished with a selection."""
     if run.config.run.mode == "rollout_only":
         return []
-    if _has_final_export(run):
+    if run.has_export:
         reason = ", because no evaluation could rank the models" if run.config.selects_model else ""
         return [f"model/ holds the last model, after {counted(run.steps_done, 'step')}{reason}."]
     if not has_model(run.path):
@@ -73,10 +68,10 @@ def _describe_selection(run: RunReader, selection: Selection) -> list[str]:
     else:
         reason = "every other evaluated model was ruled out"
     said = [f"model/ holds {model_name(selection.step)}, because {reason}."]
-    if selection.ruled_out:
-        step, objection = max(selection.ruled_out.items())
-        said.append(f"{model_name(step).capitalize()} was ruled out, because {objection}.")
-    if first:
+    unsaved = [step for step, objection in selection.ruled_out.items() if objection == NO_CHECKPOINT]
+    for step in sorted({*unsaved[-1:], *sorted(selection.ruled_out)[-1:]}):
+        said.append(f"{model_name(step).capitalize()} was ruled out, because {selection.ruled_out[step]}.")
+    if first > run.start_step:
         said.append(f"Warning: a resume changed the evaluation, so no model before step {first} was a candidate.")
     if selection.stop_reason:
         said.append(f"A sign of collapse ended training after {counted(last, 'step')}: {selection.stop_reason}.")

@@ -59,17 +59,17 @@ def sentences(view: RunView) -> list[str]:
     parts += [sentence for _, sentence in view.changes]
     if agreement := view.agreement():
         parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
-    if similarities := [*view.series("eval/reference_similarity").values()]:
-        change = describe_change(similarities[0], similarities[-1])
+    if similarities := view.compared_values(view.series("eval/reference_similarity")):
+        change = describe_change(*similarities)
         parts.append(f"The similarity of {view.prompt_kind} answers to the ground truth {change}.")
     if labels := view.label_accuracy():
         parts.append(
             f"Pseudo-label accuracy, measured against ground truth, was {labels[0]} in the first steps and {labels[1]} "
             "in the last steps."
         )
-    if not view.evaluations and len(health := [*view.health.values()]) > 1:
+    if not view.evaluations and len(view.health) > 1 and (health := view.compared_values(view.health)):
         parts.append(
-            f"The label-free estimate (eval/health) {describe_change(health[0], health[-1])}. It cannot detect errors "
+            f"The label-free estimate (eval/health) {describe_change(*health)}. It cannot detect errors "
             "that the base model already makes, so it can rise while the true accuracy falls."
         )
     return [*parts, *_describe_tools(view), *_describe_warnings(view), *label_warnings(view)]
@@ -102,8 +102,9 @@ def _describe_training(view: RunView) -> str:
     planned = sum(count * view.config_at(step).rollout.completions_per_prompt for step, count in groups.items())
     saved = sum(view.series("rollout/num_saved_completions").values())
     completions = f"It generated {round(planned - saved):,} completions"
-    if seconds := view.series("time/step_seconds").values():
-        completions += f", and the steps took {clock(sum(seconds))} in total"
+    if seconds := view.own_step_seconds():
+        whose = "the fork's own" if view.start_step else "the"
+        completions += f", and {whose} steps took {clock(sum(seconds))} in total"
     status = "" if ending(view) == "finished" else f" Run status: {ending(view)}."
     if config.run.mode == "rollout_only":
         return (
@@ -208,7 +209,7 @@ def story(run_dir: str | Path, between: Between = None) -> str:
 
     Args:
         run_dir: the run directory.
-        between: the steps of the two evaluations to compare. None selects the first and the last.
+        between: the steps of the two evaluations to compare. None selects the run's start and its export.
 
     Raises:
         DataError: `run_dir` is not a run, one of its files is unreadable, or a step in `between` has no scored
@@ -219,7 +220,7 @@ def story(run_dir: str | Path, between: Between = None) -> str:
     lines = ["", "Summary", "", *_paragraph(sentences(view)), "", TITLE, "", *_verdict_lines(verdict(view, between))]
     if found is not None:
         lines += ["", "Right and wrong, before and after", "", *(f"  {line}" for line in found.lines())]
-    if samples := view.samples():
+    if samples := view.samples(between):
         is_paired = all(sample.before is not None and sample.after is not None for sample in samples)
         same = "The same prompts before and after, from the largest gain to the largest loss"
         lines += ["", same if is_paired else "Sample prompts from the first and the last step"]

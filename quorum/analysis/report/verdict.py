@@ -10,6 +10,7 @@ from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.export_evidence import holds_out_prompts, review_command
+from quorum.orchestration.records.jsonl import Row
 
 from ...utils.terminal import counted, shell_quote
 from ..charts import share
@@ -26,6 +27,7 @@ from ..evaluation import (
     has_earlier_tie_rule,
     is_control,
     lacks_signal,
+    model_name,
     wrong_labels_caveat,
 )
 from .review_record import describe_review
@@ -65,7 +67,7 @@ class Verdict(NamedTuple):
 
 
 def verdict(view: RunView, between: Between = None) -> Verdict:
-    """Judge whether training helped, from the evaluations at the steps in `between` or else the first and the last."""
+    """Judge whether training helped, from the evaluations at the steps in `between` or else those of its export."""
     found = compare_evaluations(view, between)
     found = found and replace(found, prompt_kind=view.prompt_kind)
     is_trained = view.config.run.mode != "rollout_only" and view.steps_done > 0
@@ -73,14 +75,12 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     opening = [f"{NO_SIGNAL.capitalize()}.", NO_SIGNAL_ADVICE] if lacks_signal(view) else []
     is_trained &= not opening
     opening = [*describe_wrong_labels(view), *opening]
-    if found is not None and view.selection is not None and view.selection.step != found.last.step:
-        opening.append(f"These figures describe {found.last.model_name}, which was not exported.")
-    if found is not None and found.prompt_kind == "training":
-        opening.append("The run evaluated its training prompts, so these figures may not hold for new prompts.")
+    opening += _scope_sentences(view, found)
     review = describe_review(view.path)
     command = ""
     if not view.evaluations:
-        said = review or ["Accuracy is unknown because no evaluation was scored against ground truth."]
+        said = [*review] or ["Accuracy is unknown because no evaluation was scored against ground truth."]
+        said += _describe_unlabeled_last_model(view) if found is None else []
         said += [] if found is None else _describe_gain_from_answering(view, found)
         if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
@@ -94,7 +94,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
         said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
         return Verdict(opening + said, rows, notes, command)
     if found is None or (average := found.change("average")) is None:
-        said = [_describe_single_evaluation(view)]
+        said = _describe_uncompared(view)
     else:
         said = [*_describe_accuracy(found, average), *_describe_same_answer(found), *_describe_answering(found)]
         said += _describe_worse_sources(found)
@@ -110,7 +110,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             "An earlier release scored this run. Its maj@n counts a tied vote as wrong, which inflates a gain."
         )
     newest = max(checkpoint_steps(view.path), default=0)
-    if found is None and newest > view.evaluations[-1]["step"]:
+    if found is None and not view.has_export and newest > view.evaluations[-1]["step"]:
         command = f"quorum export {shell_quote(view.path)} OUT --step {newest}"
         notes.append(f"To judge the last checkpoint, run `{command}` and then `quorum eval` on OUT.")
     elif is_trained and view.config.run.mode == "train" and not is_control(view):
@@ -119,6 +119,21 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             f"To see what training achieves without the vote, with format-only or random rewards, run `{command}`."
         )
     return Verdict(opening + said + review, rows, notes, command)
+
+
+def _scope_sentences(view: RunView, found: EvaluationPair | None) -> list[str]:
+    """Say where the figures describe other models or prompts than a reader expects."""
+    said = []
+    if found is not None and view.has_export and found.last.step != view.judged_step:
+        said.append(f"These figures describe {found.last.model_name}, which was not exported.")
+    if found is not None and view.start_step:
+        if found.first.step == view.start_step:
+            said.append(f"The fork is compared with its starting point, {found.first.model_name}.")
+        elif found.first.step < view.start_step:
+            said.append(f"These figures include the parent's training, up to step {view.start_step}.")
+    if view.prompt_kind == "training" and (found is not None or view.evaluations):
+        said.append("The run evaluated its training prompts, so these figures may not hold for new prompts.")
+    return said
 
 
 def describe_wrong_labels(view: RunView) -> list[str]:
@@ -251,18 +266,50 @@ def _describe_changed_answers(found: EvaluationPair) -> list[str]:
     return [f"The greedy answer {changed}" + (f", including {gained:,} that had no answer before." if gained else ".")]
 
 
-def _describe_single_evaluation(view: RunView) -> str:
-    row = view.evaluations[-1]
+def _describe_uncompared(view: RunView) -> list[str]:
+    """Describe a judged model that has no score, or that is no later than the baseline."""
+    step, name = view.judged_step, model_name(view.judged_step)
+    scored = {row["step"]: row for row in view.evaluations}
+    if step not in scored:
+        return [
+            f"The accuracy of the export is unknown, because {name} has no scored evaluation.",
+            "To measure it, run `quorum eval` on model/.",
+        ]
+    scores = f"accuracy on its {scored[step]['eval/num_prompts']:,} {view.prompt_kind} prompts was: "
+    scores += _format_scores(view, scored[step])
+    if view.selection is None or max(scored) == step:
+        return [
+            f"There is nothing to compare, because only the evaluation after {step} steps was scored. The {scores}."
+        ]
+    outcome = "The fork added nothing" if view.start_step else "Training did not help"
+    said = [f"{outcome}, so the export is {name}.", f"The export's {scores}."]
+    last = compare_evaluations(view, (view.baseline_step, max(scored)))
+    assert last is not None
+    for title, change in (("greedy", last.change("greedy")), ("sampled", last.change("average"))):
+        if change is not None:
+            how = describe_change(change.before, change.after, is_clear=bool(change.direction))
+            said.append(f"In {last.last.model_name}, which was not exported, {title} accuracy {how}.")
+            break
+    return [*said, *_describe_same_answer(replace(last, prompt_kind=view.prompt_kind))]
+
+
+def _describe_unlabeled_last_model(view: RunView) -> list[str]:
+    """Describe the answers of the last model, if the run has exported the model from which it started."""
+    last_step = max(view.evaluation_files, default=0)
+    if view.selection is None or last_step <= view.baseline_step:
+        return []
+    last = compare_evaluations(view, (view.baseline_step, last_step))
+    assert last is not None
+    return _describe_same_answer(replace(last, prompt_kind=view.prompt_kind))
+
+
+def _format_scores(view: RunView, row: Row) -> str:
     n = row["macro"]["num_completions"]
     names = {"greedy": "greedy", "average": f"avg@{n}", "majority": f"maj@{n}"}
     if view.config.evaluation.temperature == 0:
         names = {"average": "greedy"}
     values = {title: row.get(f"eval/{name}_accuracy") for name, title in names.items()}
-    scores = ", ".join(f"{title} {share(value)}" for title, value in values.items() if value is not None)
-    return (
-        f"There is nothing to compare, because only the evaluation after {row['step']} steps was scored. The "
-        f"accuracy on its {row['eval/num_prompts']:,} {view.prompt_kind} prompts was: {scores}."
-    )
+    return ", ".join(f"{title} {share(value)}" for title, value in values.items() if value is not None)
 
 
 def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
@@ -279,7 +326,7 @@ def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
             f"The same prompts served to choose among {found.num_candidates} trained models, which favors the chosen "
             "one. The intervals are widened to allow for that."
         )
-    if last.step < view.steps_done and view.selection is None:
+    if last.step < view.steps_done and not view.has_export:
         notes.append(f"It does not cover the later training, up to {view.steps_done} steps.")
     for evaluation in (first, last):
         cut_off = max(evaluation.mean("cut_off") or 0.0, evaluation.mean("greedy_cut_off") or 0.0)
