@@ -61,6 +61,8 @@ class HeldOutPrompts:
     """Without any, the source's seed chooses the held-out prompts."""
     excluded_ids: tuple[str, ...] = field(default=(), compare=False)
     """The prompts that are not trained on, because the run evaluates their questions from another data set."""
+    excludes_variants: bool = field(default=False, compare=False)
+    """Whether questions that differ from a held-out one only in case or indentation stay out of training too."""
 
 
 class DataSource(Section):

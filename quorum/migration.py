@@ -9,10 +9,11 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
+from .text.questions import VARIANT_DIGITS
 from .utils.trees import flattened
 
 if TYPE_CHECKING:
@@ -330,6 +331,32 @@ def migrated_groups(rows: Any, fields: Iterable[pa.Field]) -> Any:
 def is_earlier_question_hash(question_hash: str) -> bool:
     """Return whether a hash in a label table is from 0.9, which counted the system turn, the case and the spacing."""
     return len(question_hash) == 16
+
+
+def ignores_case(question_hash: str) -> bool:
+    """Return whether a stored hash is from 0.10, which gave a question's variants one hash."""
+    return len(question_hash) == VARIANT_DIGITS
+
+
+def lists_question(stored: Container[str | None], question_hash: str) -> bool:
+    """Return whether stored hashes include a question. A hash from 0.10 stands for all variants of its question."""
+    return question_hash in stored or question_hash[:VARIANT_DIGITS] in stored
+
+
+def migrated_split(record: Record) -> dict[str, Any]:
+    """Return the contents of a split.json. Up to 0.10, the variants of a held-out question were not trained on."""
+    held_out = [{"excludes_variants": True, **entry} for entry in record["held_out"]]
+    return {**record, "held_out": held_out}
+
+
+def evaluates_training_rows(settings: Record) -> bool:
+    """Return whether the settings of a run up to 0.10, which stored no count of trained prompts, name such rows."""
+
+    def is_trained(evaluated: Record, trained: Record) -> bool:
+        is_same = all(evaluated[name] == trained[name] for name in ("path", "split", "seed", "task_options", "size"))
+        return is_same and trained["part"] in ("all", evaluated["part"])
+
+    return any(is_trained(one, other) for one in settings["evaluation"]["data"] for other in settings["data"]["train"])
 
 
 def earlier_question_hash(turns: Iterable[tuple[str, str]]) -> str:

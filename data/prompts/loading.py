@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
+from quorum.migration import lists_question
 from quorum.registry import built_in_name
 from quorum.types import Prompt
 from quorum.utils.forked_map import count_usable_processes, forked_map
@@ -90,12 +91,15 @@ class PromptSet:
         """Iterate over (prompt ID, data source) for every prompt."""
         return zip(self.column("prompt_id"), self.column("data_source"), strict=True)
 
-    def count_shared(self, other: PromptSet) -> int:
-        """Count the prompts of `other` whose question or rendered text this set also has."""
+    def count_shared(self, other: PromptSet, earlier: Container[str] = ()) -> int:
+        """Count the prompts of `other` whose question or rendered text this set also has, or `earlier` lists."""
         pairs = list(zip(other.column("question_hash"), other.column("text"), strict=True))
         questions = {question for question, _ in pairs if question}.intersection(self.column("question_hash"))
         texts = {text for _, text in pairs}.intersection(self.column("text"))
-        return sum(question in questions or text in texts for question, text in pairs)
+        return sum(
+            question in questions or text in texts or lists_question(earlier, question or "") or text in earlier
+            for question, text in pairs
+        )
 
     @property
     def longest(self) -> int:

@@ -17,7 +17,7 @@ from quorum.configs.sections import changed
 from quorum.errors import DataError, StorageError
 from quorum.host.caches import cache_folders
 from quorum.migration import RULES
-from quorum.text.questions import hash_question, normalized_question
+from quorum.text.questions import VARIANT_DIGITS, hash_question, variant_text
 from quorum.types import prompt_id_of
 from quorum.utils.storage import write_atomic
 
@@ -28,6 +28,7 @@ FRACTION = 0.1
 MAX_QUESTIONS = 200
 MIN_STORED_BYTES = 1 << 22
 """Only the split of a data set of at least this size is stored. Less data is divided within a second."""
+_RANK_BYTES = 8
 _IRRELEVANT_SETTINGS = {"path", "part", "share", "references", "extractor", "system_prompt", "prompt_suffix"}
 
 
@@ -63,7 +64,9 @@ def find_split(source: DataSource, rows: Iterable[Row], *, with_system: bool = F
         is_by_line = is_by_line and row.where == f"{path} line {number}"
     chosen = _fixed_rows(source, keys) if source.held_out.prompt_ids else _seeded_rows(source, hashes)
     first_index = {hashes[index]: index for index in reversed(chosen)}
-    held_out = tuple(index for index, one in enumerate(hashes) if one in first_index)
+    width = _RANK_BYTES + VARIANT_DIGITS if source.held_out.excludes_variants else None
+    untrained = {one[:width] for one in first_index}
+    held_out = tuple(index for index, one in enumerate(hashes) if one[:width] in untrained)
     first_copies = tuple(sorted(first_index.values()))
     return Split(held_out, first_copies, tuple(keys[index] for index in first_copies), is_by_line)
 
@@ -101,7 +104,8 @@ def split_path(source: DataSource, content: Sequence[str]) -> Path:
     The file is in the user's cache, because the audit and most commands read data without a folder for runs.
     """
     settings = source.model_dump(mode="json", exclude=_IRRELEVANT_SETTINGS)
-    fixed = source.held_out.name, source.held_out.id_column, source.held_out.prompt_ids
+    prompts = source.held_out
+    fixed = prompts.name, prompts.id_column, prompts.prompt_ids, prompts.excludes_variants
     key = json.dumps([content, settings, source.hidden_columns, fixed, RULES], sort_keys=True)
     name = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
     return cache_folders()["XDG_CACHE_HOME"] / "quorum" / "splits" / f"{name}.json"
@@ -125,6 +129,6 @@ def write_split(path: Path, split: Split) -> None:
 def _rank_question(source: DataSource, row: Row, with_system: bool) -> bytes:
     """Return a key that identifies a row's question, and that sorts the questions in a seeded random order."""
     texts = read_whole_question(row, source).asked.question_texts(with_system=with_system)
-    letters = normalized_question(texts).replace(" ", "")
-    rank = hashlib.blake2b(ascii((source.seed, letters)).encode()).digest()[:8]
+    letters = variant_text(texts).replace(" ", "")
+    rank = hashlib.blake2b(ascii((source.seed, letters)).encode()).digest()[:_RANK_BYTES]
     return rank + hash_question(texts).encode()

@@ -10,11 +10,11 @@ import glob
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, lru_cache, partial
 from importlib import metadata
 from itertools import islice, takewhile
-from os.path import commonprefix
+from os.path import commonpath, commonprefix
 from pathlib import Path
 from typing import Any
 
@@ -288,23 +288,29 @@ def source_format(source: DataSource) -> str:
 
 
 def _folder_advice(folder: Path) -> str:
-    paths = folder_splits(folder)
-    if path := paths.get(TRAIN) or paths.get(""):
+    files = files_by_split(data_files_in(folder), folder)
+    own = files.get(TRAIN) or files.get("")
+    if own and (path := pattern_of(own)):
         return f"To read the files in it, use a path or glob such as {path}"
-    return "Give the path of a file, or a glob that matches the files to read."
+    return (
+        "Give the path of a file, or a glob that matches the files to read. For a clone of a Hub data set, write "
+        f"{folder}:CONFIGURATION."
+    )
 
 
-def folder_splits(folder: Path) -> dict[str, str]:
-    """Return a path or glob for each kind of split among a folder's files, with the keys of `files_by_split`."""
+def data_files_in(folder: Path) -> list[Path]:
+    """Return the files below a folder that can hold prompts, in sorted order."""
     files = sorted(file for file in folder.rglob("*") if format_of_name(file) and file.is_file())
-    prompts = [file for file in files if not file.name.endswith((".manifest.json", ".references.parquet"))]
-    paths = {}
-    for kind, own in files_by_split(prompts, folder).items():
-        names = list(map(str, own))
-        pattern = names[0] if len(own) == 1 else f"{commonprefix(names)}*{own[0].suffix}"
-        if set(map(Path, glob.glob(pattern))) == set(own):
-            paths[kind] = pattern
-    return paths
+    return [file for file in files if not file.name.endswith((".manifest.json", ".references.parquet"))]
+
+
+def pattern_of(files: Sequence[Path]) -> str | None:
+    """Return a path or glob that matches exactly these files, or None if there is no simple one."""
+    if len(files) == 1:
+        return str(files[0])
+    names, suffix = list(map(str, files)), files[0].suffix
+    patterns = (f"{commonprefix(names)}*{suffix}", f"{commonpath(names)}/**/*{suffix}")
+    return next((one for one in patterns if set(map(Path, glob.glob(one, recursive=True))) == set(files)), None)
 
 
 def pattern_splits(source: DataSource) -> dict[str, list[Path]]:

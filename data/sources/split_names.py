@@ -9,10 +9,13 @@ from pathlib import Path
 TRAIN, VALIDATION, TEST = "train", "validation", "test"
 KINDS = {
     **dict.fromkeys(("train", "training"), TRAIN),
-    **dict.fromkeys(("validation", "valid", "val", "dev", "eval", "evaluation"), VALIDATION),
+    **dict.fromkeys(("validation", "valid", "val", "eval", "evaluation", "dev"), VALIDATION),
     **dict.fromkeys(("test", "testing"), TEST),
 }
-"""The kind of split that each usual word stands for, as in `data/test-00000-of-00001.parquet` on the Hub."""
+"""The kind of split that each usual word stands for, as in `data/test-00000-of-00001.parquet` on the Hub.
+
+Of two splits of one kind, the earlier word is preferred. A split named `dev` often holds only a few examples.
+"""
 
 
 def split_kind(name: str) -> str | None:
@@ -29,7 +32,7 @@ def preferred_split(names: Collection[str], kinds: Sequence[str]) -> str | None:
     """
     for kind in kinds:
         if matches := [name for name in names if split_kind(name) == kind]:
-            return kind if kind in matches else matches[0]
+            return min(matches, key=lambda name: list(KINDS).index(name.lower()))
     return next(iter(names)) if len(names) == 1 else None
 
 

@@ -10,7 +10,8 @@ from quorum.configs.schema import DataSource
 from quorum.configs.sections import changed
 from quorum.errors import DataError, join_names
 
-from .rows import DATASETS_MARKERS, SUFFIXES, folder_splits, pattern_splits, source_format, split_names
+from .folder_splits import path_of_split
+from .rows import DATASETS_MARKERS, SUFFIXES, pattern_splits, source_format, split_names
 from .split_names import TEST, TRAIN, VALIDATION, preferred_split
 
 FOR_SELECTION = (VALIDATION, TEST)
@@ -25,15 +26,14 @@ def with_evaluated_split(source: DataSource, kinds: Sequence[str]) -> DataSource
     A folder of files is replaced by that split's files. A source that has no splits or names one is unchanged.
 
     Raises:
-        DataError: The data cannot be read, or has several splits and none of `kinds`.
+        DataError: The data cannot be read, or has several splits and none of `kinds`, or is an ambiguous folder.
     """
     if "split" in source.model_fields_set:
         return source
     folder = Path(source.path)
     if source.format == "auto" and folder.is_dir() and not any((folder / one).exists() for one in DATASETS_MARKERS):
-        paths = folder_splits(folder)
-        kind = preferred_split(paths.keys() - {""}, kinds)
-        return changed(source, {"path": paths[kind]}) if kind and kind in kinds else source
+        path = path_of_split(folder, kinds)
+        return source if path is None else changed(source, {"path": path})
     names = split_names(source)
     if not names:
         return source

@@ -30,6 +30,7 @@ from ..monitoring.audit.audit import AuditProcess
 from ..monitoring.display import Display
 from ..monitoring.run_status import StatusExporter
 from ..records.checkpoint import checkpoint_of_step, checkpoint_steps
+from ..records.fork_record import reference_steps
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
@@ -112,8 +113,9 @@ class Attempts:
         complete_rollback(self.run_dir.path)
         config = self.settings.config
         prompts = evaluated_prompts(config, self.checked.evaluation)
-        if gaps := find_gaps(config, self.run_dir.info.incarnation, prompts):
-            self._fill(gaps)
+        for baseline in reference_steps(self.run_dir.path):
+            if gaps := find_gaps(config, self.run_dir.info.incarnation, prompts, baseline):
+                self._fill(gaps)
         if first_graded_attempt(self.run_dir.path):
             rank_checkpoints(self.run_dir.path, config)
         run = self._start(checkpoint_to_load(self.run_dir))
@@ -145,7 +147,7 @@ class Attempts:
 
     def _fill(self, gaps: Gaps) -> None:
         """Repeat the evaluations that the run's curve lacks, in a separate attempt."""
-        run = self._start(None)
+        run = self._start(gaps.checkpoint[0] if gaps.checkpoint else None)
         with ExitStack() as cleanup, self.signals.deferred():
             repair = CurveRepair(run, cleanup)
             try:

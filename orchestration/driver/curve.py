@@ -1,8 +1,8 @@
 """Makes the evaluations of a resumed run comparable again, before the run trains on.
 
 After a change in how answers are read or graded, the stored completions are graded again. After a change of the
-held-out prompts or of their sampling, the base model is evaluated again, and starts a second curve. Both are stored as
-a new attempt, so the earlier rows stay on disk.
+held-out prompts or of their sampling, the base model is evaluated again, and starts a second curve. So is a fork's
+starting point. Each repair is stored as a new attempt, so the earlier rows stay on disk.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from quorum.utils.terminal import counted
 
 from ..guard.guard import rows_of_run
 from ..monitoring.trackers.fan_out import MetricsWriter
-from ..records.checkpoint import checkpoint_steps
+from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps
 from ..records.evaluation_identity import attempts_with_other_passes
+from ..records.fork_record import reference_steps
 from ..records.group_table import GroupFile, closed_files
 from ..records.jsonl import is_evaluation
 from ..records.log_client import WriteAheadLog
@@ -41,12 +42,17 @@ class Gaps:
     """The evaluations that a run must repeat."""
 
     base_branch: int | None
-    """The number of rollbacks under which to evaluate the base model, or None if its stored completions serve."""
+    """The number of rollbacks under which to evaluate the baseline, or None if its stored completions serve."""
     to_regrade: Sequence[GroupFile]
+    checkpoint: tuple[Path, LoopState] | None = None
+    """The checkpoint of the baseline, or None for the base model."""
 
 
-def find_gaps(config: RunConfig, incarnation: int, prompts: Sequence[Prompt]) -> Gaps | None:
-    """Record how the attempt `incarnation` evaluates `prompts`, and return what the run's curve then lacks."""
+def find_gaps(config: RunConfig, incarnation: int, prompts: Sequence[Prompt], baseline: int = 0) -> Gaps | None:
+    """Record how the attempt `incarnation` evaluates `prompts`, and return what the run's curve then lacks.
+
+    `baseline` is one of the run's `reference_steps`.
+    """
     path = config.run_path
     step = max(checkpoint_steps(path), default=0)
     if not prompts or not step:  # A run without a checkpoint begins with the base model anyway.
@@ -57,16 +63,20 @@ def find_gaps(config: RunConfig, incarnation: int, prompts: Sequence[Prompt]) ->
     files = closed_files(path, Role.EVAL)
     usable = [file for file in files.values() if file.step <= step and file.incarnation not in others]
     to_regrade = [file for file in usable if file.step not in measured] if first_graded_attempt(path) else []
-    has_base = files[0] in usable if 0 in files else 0 in measured
-    if has_base:
+    has_base = files[baseline] in usable if baseline in files else baseline in measured
+    can_load = baseline < step and baseline in (0, *checkpoint_steps(path))  # The loop evaluates the last checkpoint.
+    if has_base or not can_load:
         return Gaps(None, to_regrade) if to_regrade else None
-    first = files.get(0) or closed_files(path).get(0)  # A later branch at step 0 would supersede the whole run.
-    return Gaps(first.branch if first else 0, to_regrade)
+    checkpoint = checkpoint_of_step(path, baseline) if baseline else None
+    first = files.get(baseline) or closed_files(path).get(baseline)  # A later branch would supersede the later steps.
+    saved_branch = checkpoint[1].branch if checkpoint else 0
+    return Gaps(first.branch if first else saved_branch, to_regrade, checkpoint)
 
 
 def has_only_new_baseline(run_path: Path) -> bool:
-    """Return whether the run has started a second curve, on which only the base model is measured so far."""
-    return bool(attempts_with_other_passes(run_path)) and _measured_steps(run_path) == {0}
+    """Return whether the run has started a second curve, on which only its baselines are measured so far."""
+    measured = _measured_steps(run_path) if attempts_with_other_passes(run_path) else set()
+    return bool(measured) and measured.issubset(reference_steps(run_path))
 
 
 def _measured_steps(run_path: Path) -> set[int]:
@@ -74,7 +84,7 @@ def _measured_steps(run_path: Path) -> set[int]:
 
 
 class CurveRepair:
-    """An attempt that only fills the gaps of the curve. Its learner holds the base model."""
+    """An attempt that only fills the gaps of the curve. Its learner holds the baseline."""
 
     def __init__(self, run: Run, cleanup: ExitStack) -> None:
         """Prepare the attempt. Resources that need closing are added to `cleanup`."""
@@ -93,24 +103,26 @@ class CurveRepair:
         cleanup.push(lambda kind, error, trace: self._metrics.close(is_failed=error is not None))
 
     def fill(self, gaps: Gaps) -> None:
-        """Evaluate the base model if necessary, and then grade the stored evaluations in step order."""
+        """Evaluate the baseline if necessary, and then grade the stored evaluations in step order."""
         if gaps.base_branch is not None:
-            self._evaluate_base_model(gaps.base_branch)
+            self._evaluate_baseline(gaps.base_branch, gaps.checkpoint[1] if gaps.checkpoint else None)
         if gaps.to_regrade:
             _LOG.info(f"Grading {counted(len(gaps.to_regrade), 'stored evaluation')} again, without generating.")
         for file in gaps.to_regrade:
             self._run.display.phase("evaluate", f"grading the answers after {counted(file.step, 'step')} again")
             self._report(file.step, file.branch, self._evaluator(file.branch).regrade(file.step))
 
-    def _evaluate_base_model(self, branch: int) -> None:
+    def _evaluate_baseline(self, branch: int, state: LoopState | None) -> None:
         run = self._run
-        check_base_model(run.config, run.run_dir.path)
-        _LOG.info("No evaluation of the base model has today's prompts and settings, so a new curve begins.")
-        run.display.phase("evaluate", "the base model")
+        step, version = (state.step, state.version) if state else (0, 0)
+        if state is None:
+            check_base_model(run.config, run.run_dir.path)
+            _LOG.info("No evaluation of the base model has today's prompts and settings, so a new curve begins.")
+        run.display.phase("evaluate", "the fork's starting point" if state else "the base model")
         run.weight_check.score_learner()
-        run.handover.to_samplers(self.weights, 0)
-        run.weight_check.verify(0, is_first_sync=True)
-        self._report(0, branch, self._evaluator(branch).repeat_baseline())
+        run.handover.to_samplers(self.weights, version)
+        run.weight_check.verify(step, is_first_sync=True)
+        self._report(step, branch, self._evaluator(branch).repeat_baseline(step, version))
         self.weights.finish_joining()
 
     def _evaluator(self, branch: int) -> Evaluator:

@@ -24,7 +24,8 @@ from ..guard.diversity import diversity_at
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
 from ..monitoring.tool_metrics import tool_metrics
 from ..records.evaluation_identity import record_evaluation_settings
-from ..records.export_evidence import holds_out_prompts
+from ..records.fork_record import reference_steps
+from ..records.input_record import read_inputs
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.stretches import read_stretches, values_before, with_values
 from ..setup.evaluation_passes import (
@@ -83,6 +84,7 @@ class Evaluator:
         self._context = context
         self._passes = EvaluationPasses({Role.EVAL: main_sampling(config)})
         self._book = None
+        self._references = reference_steps(config.run_path) if is_compared else [0]
         self._passes_by_step: dict[int, Mapping[Role, SamplingSettings]] = {}
         if is_compared and prompts:
             self._passes = record_setup(config, incarnation, prompts)
@@ -106,8 +108,10 @@ class Evaluator:
         section = self._config.evaluation
         if not self._prompts:
             return False
-        is_turn = section.num_scheduled(step) > section.num_scheduled(step - 1)
-        return is_turn or is_last or step in (0, self._config.run.num_steps) or (is_suspect and section.on_warning)
+        num_steps = step - self._references[0]
+        is_turn = section.num_scheduled(num_steps) > section.num_scheduled(num_steps - 1)
+        is_fixed = step in (*self._references, self._config.run.num_steps)
+        return is_turn or is_last or is_fixed or (is_suspect and section.on_warning)
 
     def run(
         self,
@@ -131,7 +135,8 @@ class Evaluator:
             may_stop: whether a callback or the time limit can make this evaluation the last one.
         """
         may_be_greedy = with_greedy or self._book is not None
-        passes = self._sampling(may_be_greedy and needs_greedy_pass(self._config, step, self._branch, may_stop))
+        is_judged = may_stop or step in self._references
+        passes = self._sampling(may_be_greedy and needs_greedy_pass(self._config, step, self._branch, is_judged))
         if step == 0 and self._book is not None and self._config.run.baseline_dir:
             shared = SharedBaseline(self._config, self._prompts, passes)
             stored: list[Any] = [recovered or {}, *shared.load(self._branch)]
@@ -140,17 +145,17 @@ class Evaluator:
         else:
             groups = self._draw(passes, step, version, recovered, show_progress)
         self._passes_by_step[step] = passes
-        if step == 0 and self._book is not None:
+        if step == self._references[0] and self._book is not None:
             pilot = groups[self._passes.health_role or Role.EVAL]
             lengths = [length for group in pilot if group.receipt is not None for length in group.receipt.lengths]
             check_pilot(self._config, [group.collected_tally for group in pilot], lengths, self._context)
         return self._measure(step, groups)
 
-    def repeat_baseline(self) -> dict[str, float]:
-        """Evaluate the base model for a run that has already trained, and return the metrics as `run` does."""
+    def repeat_baseline(self, step: int, version: int) -> dict[str, float]:
+        """Evaluate the base model or a fork's start for a run that has trained on. Return the metrics as `run` does."""
         passes = self._sampling(needs_greedy_pass(self._config, 0, self._branch))
-        recovered = self._log.recover(self._branch, self.roles, 0)
-        return self._measure(0, self._draw(passes, 0, 0, recovered))
+        recovered = self._log.recover(self._branch, self.roles, step)
+        return self._measure(step, self._draw(passes, step, version, recovered))
 
     def regrade(self, step: int) -> dict[str, float]:
         """Count and store the answers of the evaluation at `step` again, and return the metrics as `run` does."""
@@ -229,7 +234,7 @@ class Evaluator:
         drawn: dict[Role, list[Group]] = {role: [] for role in passes}
         count = len(self._prompts)
         model = f"the model after {counted(step, 'step')}" if step else "the base model"
-        is_watched = self._book is not None and not holds_out_prompts(self._config)
+        is_watched = self._book is not None and bool(read_inputs(self._config.run_path).num_shared)
         show_progress(f"{model} on {counted(count, 'training prompt' if is_watched else 'held-out prompt')}")
         # All passes run together, so that the samplers wait only once for the longest completions.
         requests = [

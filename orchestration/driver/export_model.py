@@ -133,8 +133,10 @@ def _write_files(
         weights = f"the weights of step {step}" if step else "the untrained base model"
         rank = ", the best candidate of the run" if is_selected else ""
         card.write(f"\n## Selection\n\nThis directory holds {weights}{rank}.\n")
+        if is_selected and 0 < step <= run.start_step:
+            card.write("The parent run has trained these weights, and the fork has not improved on them.\n")
         if not is_verified(run, step):
-            card.write(f"{UNVERIFIED} To check it, run `{review_command(config, 'RUN')}` on the run's directory.\n")
+            card.write(f"{UNVERIFIED} To check it, run `{review_command(run, 'RUN')}` on the run's directory.\n")
 
 
 def training_sample(config: RunConfig) -> PromptSample | None:

@@ -19,6 +19,7 @@ from quorum.utils.terminal import shell_quote
 
 from ..guard.guard import Drift, DriftOptions, Guard, Rows, Verdict, health_of_run, rows_of_run
 from ..records.checkpoint import checkpoint_steps, roll_back_checkpoints
+from ..records.fork_record import origin_step
 from ..records.guard_record import GuardRecord, Intervention
 from ..records.jsonl import is_evaluation
 from ..setup.resume.stretch_text import stretches_in_force
@@ -288,9 +289,10 @@ class GuardActions:
         """
         self._finish_checkpoint()
         health = health_of_run(self._run_path, self._branch)
-        kept = [0, *(one for one in checkpoint_steps(self._run_path) if one < step)]
+        origin = origin_step(self._run_path)
+        kept = [origin, *(one for one in checkpoint_steps(self._run_path) if one < step)]
         if not health:
-            return max(one for one in kept if one <= max(verdict.healthy_until, 0))
+            return max(one for one in kept if one <= max(verdict.healthy_until, origin))
 
         def rank(one: int) -> tuple[float, bool, int]:
             # Rank by the last estimate at or before the checkpoint. In a tie, prefer a checkpoint that was itself

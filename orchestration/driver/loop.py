@@ -18,7 +18,7 @@ from dataclasses import replace
 from quorum.configs.identity import config_identity_hash
 from quorum.errors import StageError, StoppedByGuard
 from quorum.host.machine import gc_reduced
-from quorum.types import GroupKey, TrainingBatch, UpdateStats
+from quorum.types import GroupKey, Role, TrainingBatch, UpdateStats
 from quorum.utils.profiling import profile_folder
 from quorum.utils.terminal import counted
 
@@ -26,6 +26,8 @@ from ..guard.selection import Candidates
 from ..monitoring import account
 from ..monitoring.trace import Tracer
 from ..records.checkpoint import Checkpoints
+from ..records.fork_record import origin_step, reference_steps
+from ..records.group_table import closed_files
 from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
@@ -91,6 +93,9 @@ class TrainingLoop:
         )
         # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
         self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, actors.learner)
+        for step in reference_steps(run_dir.path) if prompts or "rollback" in config.guard.actions else ():
+            self.checkpoints.protect_from_pruning(step)
+        self._earlier_evaluations = closed_files(run_dir.path, Role.EVAL)
         self.guard = GuardActions(
             config.guard, run_dir.path, branch, self.state.step, self.checkpoints.finish_pending, incarnation
         )
@@ -294,8 +299,8 @@ class TrainingLoop:
 
     def _run_pilot_if_due(self) -> None:
         """Run the pilot, and adopt its completion limit. Only the requests for training and the export depend on it."""
-        if self.state.step == 0 and is_pilot_due(self.config):
-            run_pilot(self.run, self.rollout, self.log)
+        if self.state.step == origin_step(self.run_dir.path) and is_pilot_due(self.config):
+            run_pilot(self.run, self.rollout, self.log, self.state.step, self.weights.version)
             self.config = self.scheduler.config = self.run.config
             self.state = replace(self.state, identity_hash=config_identity_hash(self.config))
 
@@ -317,7 +322,7 @@ class TrainingLoop:
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
         is_last = step == self._last_step
         is_suspect = self.guard.needs_evaluation(step)
-        is_due = self.evaluator.is_due(step, is_suspect=is_suspect, is_last=is_last)
+        is_due = self.evaluator.is_due(step, is_suspect=is_suspect, is_last=is_last) or self._has_outdated_evaluation()
         if step == self._first_step and not is_due:
             is_due = bool(self.config.evaluation.data) and has_only_new_baseline(self.run_dir.path)
         if is_same_again or not is_due:
@@ -337,6 +342,13 @@ class TrainingLoop:
         with self.run.accountant.spending(account.EVALUATION):  # The report waits for the audit's scores.
             self._eval_metrics = self.reporter.report_evaluation(step, values)
         self.time_limit.evaluation_seconds = max(self.time_limit.evaluation_seconds, time.monotonic() - began)
+
+    def _has_outdated_evaluation(self) -> bool:
+        """Return whether a lost attempt has evaluated the current step, at which it may have had other weights."""
+        stored = self._earlier_evaluations.get(self.state.step)
+        if stored is None or self.state.step == self._first_step or not self.config.evaluation.data:
+            return False
+        return self.config.rollout.carried_groups > 0 or stored.incarnation < self.guard.first_reusable_attempt
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
         """Return any evaluation completions for the current step that were saved before a restart.

@@ -1,6 +1,8 @@
 """Looks at the base model's completions before training, to see whether the vote has anything to work with.
 
 A few dozen completions come first. They give the completion limit, an estimate of the run's time and early warnings.
+In a fork with other data, the checkpoint stands for the base model.
+
 The base model's evaluation follows in every run, and is large enough to judge the majorities.
 """
 
@@ -25,6 +27,8 @@ from ..monitoring.display import LASTING
 from ..records.choice_files import logged_choices
 from ..records.group_table import list_group_files
 from ..records.log_client import WriteAheadLog
+from ..records.stretches import amend_last_stretch
+from ..setup.choosers.draft import COMPLETION
 from ..setup.choosers.selection import CONTROL_RULES
 from ..setup.choosers.token_limits import EVALUATION_LIMIT, limits_after_pilot
 from ..setup.evaluation_passes import MIN_COMPLETIONS, evaluated_prompts
@@ -64,9 +68,12 @@ def _awaits_limit(config: RunConfig) -> bool:
     return any(choice.kind == "provisional" for choice in logged_choices(config.run_path, config))
 
 
-def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
-    """Generate the pilot's completions and act on them. This can lower the completion limit in `run.config`."""
-    groups = _generate(run, rollout, log)
+def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog, step: int = 0, version: int = 0) -> None:
+    """Generate the pilot's completions and act on them. This can lower the completion limit in `run.config`.
+
+    `step` and `version` identify the weights, which are those of a checkpoint in a fork with other data.
+    """
+    groups = _generate(run, rollout, log, step, version)
     receipts = [group.receipt for group in groups if group.receipt is not None]
     lengths = [length for receipt in receipts for length in receipt.lengths]
     if not lengths:  # The samplers failed on every prompt.
@@ -78,7 +85,10 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
             choices = [choice for choice in choices if choice.setting != EVALUATION_LIMIT]
         if not run.config.evaluation.data and run.config.rollout.max_model_len is None:
             choices.append(Choice("rollout.max_model_len", run.config.max_model_len, "a resume needs the same context"))
+        upper = run.config.rollout.max_completion_tokens
         run.settings.choose(*choices)
+        if step:
+            amend_last_stretch(run.run_dir.path, COMPLETION, upper, run.config.rollout.max_completion_tokens)
         _LOG.info(" ".join(describe_choices(choices)), extra=LOG_ONLY)
     config = run.config
     _check_programs(config, [group for group in groups if group.receipt is not None], log)
@@ -95,21 +105,23 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
     )
 
 
-def _generate(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> list[Group]:
+def _generate(run: Run, rollout: RolloutManager, log: WriteAheadLog, step: int, version: int) -> list[Group]:
     """Generate and store the base model's completions for prompts from all parts of the training data."""
     prompts = run.checked.train.prompts
     sampling = replace(train_sampling(run.config), num_completions=GROUP_SIZE)
     requests = [
-        rollout.request(GroupKey(0, Role.PILOT, index), prompts[index * len(prompts) // NUM_PROMPTS], sampling, 0)
+        rollout.request(GroupKey(0, Role.PILOT, index), prompts[index * len(prompts) // NUM_PROMPTS], sampling, version)
         for index in range(NUM_PROMPTS)
     ]
-    run.display.phase("pilot", f"{NUM_PROMPTS * GROUP_SIZE} completions of the base model")
+    run.display.phase(
+        "pilot", f"{NUM_PROMPTS * GROUP_SIZE} completions of {'the checkpoint' if step else 'the base model'}"
+    )
     # An engine's first request is slow, which would inflate the estimate of the whole run.
     brief = replace(sampling, max_completion_tokens=min(2, sampling.max_completion_tokens))
     warm_up = [GroupKey(0, Role.PILOT, NUM_PROMPTS + index) for index in range(run.actors.plan.num_samplers)]
-    rollout.run([rollout.request(key, prompts[0], brief, 0) for key in warm_up], step=0)
-    groups = rollout.run(requests, step=0)
-    log.close_step(0, 0, Role.PILOT, groups, dropped=warm_up)
+    rollout.run([rollout.request(key, prompts[0], brief, version) for key in warm_up], step=step)
+    groups = rollout.run(requests, step=step)
+    log.close_step(step, 0, Role.PILOT, groups, dropped=warm_up)
     log.flush()
     return groups
 

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from operator import attrgetter
 from typing import Any
-
-from quorum.configs.schema import DataSource, RunConfig
 
 from .run_reader import RunReader
 
@@ -30,20 +27,9 @@ def has_enough_answers(scores: Mapping[str, Any]) -> bool:
 def is_verified(run: RunReader, step: int) -> bool:
     """Return whether the model after `step` steps was scored against enough held-out answers."""
     is_scored = any(row["step"] == step and has_enough_answers(row) for row in run.evaluations)
-    return is_scored and holds_out_prompts(run.config)
+    return is_scored and run.holds_out_prompts
 
 
-def holds_out_prompts(config: RunConfig) -> bool:
-    """Return whether a run evaluates any data that it does not train on."""
-    return any(not is_trained_on(source, config) for source in config.evaluation.data)
-
-
-def is_trained_on(source: DataSource, config: RunConfig) -> bool:
-    """Return whether the run trains on all rows of `source`, as test-time training does."""
-    rows = attrgetter("path", "split", "seed", "task_options", "size")
-    return any(rows(trained) == rows(source) and trained.part in ("all", source.part) for trained in config.data.train)
-
-
-def review_command(config: RunConfig, name: str) -> str:
+def review_command(run: RunReader, name: str) -> str:
     """Return the command that reviews a run. `name` is the run's path, quoted for a shell."""
-    return f"quorum review {name}" if holds_out_prompts(config) else f"quorum review {name} --prompts FILE"
+    return f"quorum review {name}" if run.holds_out_prompts else f"quorum review {name} --prompts FILE"

@@ -7,9 +7,9 @@ import os
 import shutil
 import tempfile
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from quorum.configs.load import apply_override
@@ -39,9 +39,10 @@ from .run_reader import EVALUATIONS_FILE, METRICS_FILE
 from .stretches import Stretch, write_stretches
 
 _COPIED = (
-    *(PLACES_FILE, CHOICES, LEARNED_BUDGETS, EVALUATED_ON, SAMPLE_FILE, CODE_FILE, "checkpoints/best"),
+    *(PLACES_FILE, CHOICES, LEARNED_BUDGETS, SAMPLE_FILE, CODE_FILE),
     *(input_record.FILE_NAME, layout_record.FILE_NAME, split_record.FILE_NAME),
 )
+_COPIED_WITH_EVALUATIONS = (EVALUATED_ON, "checkpoints/best")
 _EVALUATION_LOGS = ("probe.jsonl", EVALUATIONS_FILE)
 _TRAINING_ROLES = (Role.TRAIN, Role.TEACHER)
 
@@ -63,6 +64,21 @@ class ForkFiles:
         self.parent = Path(record.parent)
         self._config, self._edits, self._stretches = config, edits, stretches
         self._checkpoint, self.state = checkpoint_of_step(self.parent, record.step)
+        self._has_other_data = False
+
+    def take_other_data(self, held_out: Collection[str], trained: Collection[str]) -> None:
+        """Make the fork begin at its checkpoint, without the parent's evaluations and earlier checkpoints.
+
+        `held_out` and `trained` are the questions that its ancestors have held out and have trained on.
+        """
+        self._has_other_data = True
+        self.record = replace(
+            self.record,
+            first_group_id=self.state.next_group_id,
+            origin_step=self.record.step,
+            held_out_questions=tuple(sorted(held_out)),
+            trained_questions=tuple(sorted(trained)),
+        )
 
     @contextmanager
     def trial(self, path: Path) -> Iterator[Path]:
@@ -86,7 +102,7 @@ class ForkFiles:
         for name in SUBDIRECTORIES:
             (folder / name).mkdir()
         self._link_checkpoints(folder, with_weights=not is_trial)
-        for name in _COPIED:
+        for name in _COPIED if self._has_other_data else (*_COPIED, *_COPIED_WITH_EVALUATIONS):
             if (self.parent / name).is_file():
                 shutil.copyfile(self.parent / name, folder / name)
         self._link_groups(folder)
@@ -105,7 +121,9 @@ class ForkFiles:
 
     def _link_checkpoints(self, folder: Path, *, with_weights: bool) -> None:
         """Add the checkpoint and the earlier ones, which a rollback or the selection may need."""
-        for step in (step for step in checkpoint_steps(self.parent) if step <= self.record.step):
+        for step in (
+            step for step in checkpoint_steps(self.parent) if self.record.origin_step <= step <= self.record.step
+        ):
             source = self._checkpoint.with_name(f"step-{step:06d}")
             with being_read(source):
                 checkpoint_of_step(self.parent, step)  # A live parent may have pruned it meanwhile.
@@ -115,6 +133,8 @@ class ForkFiles:
         write_atomic(folder / "checkpoints" / "latest", f"{self._checkpoint.name}\n")
 
     def _is_inherited(self, step: int, branch: int, role: Role) -> bool:
+        if self._has_other_data and role not in _TRAINING_ROLES:
+            return False
         num_steps = step + (role in _TRAINING_ROLES)
         return branch <= self.state.branch and num_steps <= self.record.step
 

@@ -31,14 +31,18 @@ class ForkRecord:
     """The parent's last attempt. The fork's own attempts follow it."""
     first_group_id: int = 0
     """The first group of the present training data. It is above 0 if this fork or an ancestor took other prompts."""
+    origin_step: int = 0
+    """The step of the checkpoint that stands for the base model, because the present training data began there."""
     held_out_questions: tuple[str, ...] = ()
     """The hashes of the questions that ancestors held out before the training data was replaced."""
+    trained_questions: tuple[str, ...] = ()
+    """The hashes of the questions on which ancestors trained before then."""
 
     def describe(self, parent: str) -> str:
         """Return the sentences that name the parent, which they call `parent`."""
         return (
             f"The run is a fork of {parent} (run {self.parent_id}) after {counted(self.step, 'step')}. Its steps "
-            "include those, and its baseline is the original base model."
+            "include those."
         )
 
 
@@ -51,6 +55,17 @@ def first_group_id(run_path: Path) -> int:
     """Return the ID of the group at which the run began to train on its present data."""
     fork = read_fork(run_path)
     return 0 if fork is None else fork.first_group_id
+
+
+def origin_step(run_path: Path) -> int:
+    """Return the step of the run's first model on its present data. That is 0, unless a fork has taken other data."""
+    fork = read_fork(run_path)
+    return 0 if fork is None else fork.origin_step
+
+
+def reference_steps(run_path: Path) -> list[int]:
+    """Return the steps of the models that the run always evaluates and keeps: its origin and its start."""
+    return sorted({origin_step(run_path), start_step(run_path)})
 
 
 def start_step(run_path: Path) -> int:

@@ -1,4 +1,4 @@
-"""Stores the versions of a run's models, and hashes of the labels that it trains on."""
+"""Stores the versions of a run's models, hashes of its labels, and whether its evaluation is held out."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ BASE_MODEL = "model.path"
 
 @dataclass(frozen=True, slots=True)
 class InputRecord:
-    """The contents of `inputs.json`. The keys are the settings that name each input."""
+    """The contents of `inputs.json`. The keys of its dictionaries are the settings that name each input."""
 
     models: dict[str, ModelVersion] = field(default_factory=dict)
     labels: dict[str, str] = field(default_factory=dict)
+    num_shared: int | None = None
+    """The number of evaluation prompts that the run or its ancestors train on, or None if it was not recorded."""
 
 
 def write_inputs(run_path: Path, record: InputRecord) -> None:

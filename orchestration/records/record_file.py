@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -17,11 +19,12 @@ def write_record(path: Path, record: object) -> None:
     write_atomic(path, TypeAdapter(type(record)).dump_json(record, indent=2).decode() + "\n")
 
 
-def read_record(path: Path, kind: type[Record]) -> Record | None:
+def read_record(path: Path, kind: type[Record], migrate: Callable[[Any], Any] | None = None) -> Record | None:
     """Return the record in `path`, or None if there is no such file. Raise DataError for a damaged file."""
     try:
-        return TypeAdapter(kind).validate_json(path.read_bytes())
+        content = path.read_bytes()
+        return TypeAdapter(kind).validate_json(json.dumps(migrate(json.loads(content))) if migrate else content)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(f"{path} is not readable ({first_line(error)}). Restore or delete the file.") from error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,8 @@ import numpy as np
 import pyarrow as pa
 
 from quorum.configs.schema import RunConfig
-from quorum.migration import HEALTH
+from quorum.errors import DataError
+from quorum.migration import HEALTH, evaluates_training_rows
 from quorum.types import Role
 
 from .evaluation_identity import (
@@ -23,13 +25,15 @@ from .evaluation_identity import (
     last_graded_attempts,
 )
 from .fork_record import start_step
-from .group_table import GroupFile, closed_files, file_stem, row_groups
+from .group_table import GroupFile, closed_files, file_stem, read_file, row_groups
+from .input_record import read_inputs
 from .jsonl import PLACE, Row, current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from .remote_groups import has_group_file
 from .rollbacks import Rollbacks
 from .run_config import stored_config
 from .run_end import final_step
 from .selection_record import Selection, read_selection
+from .trained_questions import inherited_questions, stored_questions
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
@@ -97,6 +101,24 @@ class RunReader:
         """The step with which the judged model is compared: the run's start, or else its first evaluation."""
         steps = [row["step"] for row in self.evaluations] or [*self.evaluation_files]
         return self.start_step if self.start_step in steps else min(steps, default=self.start_step)
+
+    @cached_property
+    def holds_out_prompts(self) -> bool:
+        """Whether the run evaluates prompts, and neither it nor an ancestor trains on any of their questions."""
+        if not self.config.evaluation.data:
+            return False
+        if (num_shared := read_inputs(self.path).num_shared) is not None:
+            return num_shared == 0
+        return not evaluates_training_rows(self.config.model_dump()) and not self._has_trained_on_evaluation()
+
+    def _has_trained_on_evaluation(self) -> bool:
+        """Look for the latest evaluation's questions in the stored training steps."""
+        with suppress(DataError):  # Whatever needs the completions reports a damaged file.
+            for file in [*self.evaluation_files.values()][-1:]:
+                trained = stored_questions(self.path, only_local=True) | inherited_questions(self.path)
+                asked = read_file(file.path, ["question_hash", "prompt_text"]).to_pydict()
+                return not trained.isdisjoint([*asked["question_hash"], *asked["prompt_text"]])
+        return False
 
     def compared_steps(self, between: tuple[int, int] | None = None) -> tuple[int, int]:
         """Return the steps of the two models that a report compares. `between` is the user's choice."""

@@ -10,6 +10,7 @@ from quorum.configs.data_sections import HeldOutPrompts
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.data.sources.reasoning_gym_source import PREFIX
+from quorum.migration import migrated_split
 
 from .record_file import read_record, write_record
 
@@ -39,7 +40,7 @@ def write_split_record(run_path: Path, config: RunConfig) -> None:
 
 def read_split_record(run_path: Path) -> SplitRecord | None:
     """Return the run's record, or None if it has none. Raise DataError for a damaged file."""
-    return read_record(run_path / FILE_NAME, SplitRecord)
+    return read_record(run_path / FILE_NAME, SplitRecord, migrated_split)
 
 
 def with_recorded_split(config: RunConfig, record: SplitRecord) -> RunConfig:

@@ -101,6 +101,16 @@ def record_stretch(run_path: Path, incarnation: int, stretch: Stretch | None) ->
         write_stretches(run_path, stretches)
 
 
+def amend_last_stretch(run_path: Path, name: str, planned: Any, value: Any) -> None:
+    """Record that the latest stretch trains with this `value` of the setting `name`, in place of the `planned` one."""
+    *earlier, last = read_stretches(run_path)
+    changes = dict(last.changes)
+    before, _ = changes.pop(name, (planned, planned))
+    if before != value:
+        changes[name] = before, value
+    write_stretches(run_path, [*earlier, last.model_copy(update={"changes": changes})])
+
+
 def write_stretches(run_path: Path, stretches: Sequence[Stretch]) -> None:
     write_atomic(run_path / FILE_NAME, _STRETCHES.dump_json(list(stretches), indent=2).decode() + "\n")
 

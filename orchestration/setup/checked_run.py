@@ -23,6 +23,7 @@ from ..records.origins import Origins
 from ..records.remote_fetch import check_copy_to
 from ..records.run_config import last_config
 from ..records.stretches import Stretch
+from ..records.trained_questions import inherited_questions
 from .choosers.draft import Progress
 from .machine import Machine
 from .preflight import Preflight, Purpose, preflight
@@ -82,12 +83,12 @@ def check_run(
     models, notes = model_versions(run.config, run.resumed) if purpose in ("train", "evaluate") else ({}, [])
     if models and (commit := commit_choices(run.config, models[BASE_MODEL])):
         run = replace(run, config=with_choices(run.config, commit), choices=[*run.choices, *commit])
-    inputs = InputRecord(models, label_hashes(checked))
+    inputs = InputRecord(models, label_hashes(checked), checked.num_shared)
     stretch = None
     if run.resumed:
         stretch = new_stretch(run.resumed, run.config, checked.prompts_hash, has_other_data=run.has_other_data)
         notes += resume_notes(run.resumed, run.config, checked.prompts_hash, stretch)
-        notes += held_out_notes(run.resumed, run.config, checked)
+        notes += [] if run.has_other_data else held_out_notes(run.resumed, run.config, checked)
         checked = replace(checked, notes=(*checked.notes, *label_notes(run.resumed, inputs.labels)))
     if purpose == "train":
         check_copy_to(run.config, new_run=run.resumed is None)
@@ -113,8 +114,7 @@ def _check_fork(
             _rename_in(error, str(trial), str(parent))
             raise
         if run.stretch is not None and run.stretch.has_other_data:
-            questions = tuple(sorted(held_out_questions(last_config(trial), trial)))
-            files.record = replace(files.record, first_group_id=files.state.next_group_id, held_out_questions=questions)
+            files.take_other_data(held_out_questions(last_config(trial), trial), inherited_questions(trial))
     notes = [files.record.describe(str(parent)), *(note.replace(str(trial), directory) for note in run.resume_notes)]
     config = changed(run.config, {"run.dir": directory})
     return replace(run, config=config, resumed=parent, resume_notes=notes, fork=files)

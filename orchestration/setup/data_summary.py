@@ -15,7 +15,6 @@ from quorum.data.sources.splits import describe_source
 from quorum.errors import DataError
 from quorum.utils.terminal import counted
 
-from ..records.export_evidence import is_trained_on
 from .preflight import Preflight
 
 
@@ -26,7 +25,7 @@ def data_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
             continue
         named = with_fallback_answers(sources, config.voting.columns)
         for source, part in zip(named, prompts.facts.parts, strict=False):
-            purpose = "evaluated training" if is_trained_on(source, config) else "held-out"
+            purpose = "evaluation" if checked.num_shared else "held-out"
             count = counted(part.stop - part.start, f"{'training' if prompts is checked.train else purpose} prompt")
             line = f"{count} from {describe_source(source)} ({_columns(resolved(source))})"
             num_excluded = len(source.held_out.excluded_ids)

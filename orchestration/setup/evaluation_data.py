@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from quorum.configs.schema import DataSource, RunConfig
@@ -61,8 +62,8 @@ def with_replaced_files(config: RunConfig, stored: RunConfig, overrides: Sequenc
 def without_evaluated_questions(config: RunConfig) -> RunConfig:
     """Keep the questions that a new run evaluates out of all its training sources.
 
-    An evaluation set is exempt if it shares most of its questions with training, or training most with it. The user
-    then means test-time training. A run that only generates is included, because others train on its groups.
+    If most training questions are evaluated, the user means test-time training, and the sets that mostly consist of
+    them are exempt. A run that only generates is included, because others train on its groups.
     """
     train, evaluated = config.data.train, config.evaluation.data
     is_one_divided_set = len(train) == len(evaluated) == len(held_out_parts(config, train[0])) == 1
@@ -75,9 +76,11 @@ def without_evaluated_questions(config: RunConfig) -> RunConfig:
     except DataError:  # The checks report unreadable data.
         return config
     trained = {question for own in questions for question in own.values()}
+    whole = [own for source, own in zip(evaluated, asked, strict=True) if source.part != "held_out"]
+    is_test_time = 2 * len(trained.intersection(chain.from_iterable(whole))) > len(trained)
     held_out: set[str] = set()
     for source, own_questions in zip(evaluated, asked, strict=True):
-        if not _is_test_time_set(source, own_questions, trained):
+        if not (is_test_time and _is_test_time_set(source, own_questions, trained)):
             held_out |= own_questions
     for index, (source, own) in enumerate(zip(train, questions, strict=True)):
         excluded = tuple(prompt_id for prompt_id, question in own.items() if question in held_out)

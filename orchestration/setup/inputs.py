@@ -25,6 +25,7 @@ from quorum.voting.resolve import needs_scores
 from ..cluster.resources import Teacher, teacher_of
 from ..records.guard_record import GuardRecord
 from ..records.run_config import stored_config
+from ..records.trained_questions import inherited_questions
 from .checks.model_checks import check_fit, check_round_trip, check_same_rope
 from .checks.tool_checks import check_tools, prompt_tools
 from .checks.weight_checks import check_no_adapter
@@ -110,6 +111,16 @@ def load_evaluation_prompts(config: RunConfig, tokenizer: Any, train: PromptSet 
     if train is not None and train.facts is not None:
         sources = with_training_format(sources, config.data, train.facts.shared_format)
     return load_run_prompts(config, sources, tokenizer)
+
+
+def count_trained_prompts(config: RunConfig, train: PromptSet | None, evaluation: PromptSet | None) -> int:
+    """Count the evaluation prompts whose questions the run trains on, or a fork's ancestors have trained on.
+
+    The evaluation is held out exactly if there are none.
+    """
+    if train is None or evaluation is None or not train.prompts:
+        return 0
+    return train.count_shared(evaluation, inherited_questions(config.run_path))
 
 
 def load_run_prompts(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> PromptSet:

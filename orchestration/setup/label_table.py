@@ -15,7 +15,8 @@ from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.stored_questions import parsed_prompts
 from quorum.errors import DataError
-from quorum.migration import earlier_question_hash, is_earlier_question_hash
+from quorum.migration import earlier_question_hash, ignores_case, is_earlier_question_hash
+from quorum.text.questions import VARIANT_DIGITS
 from quorum.types import Role
 from quorum.utils.terminal import shell_quote
 
@@ -63,7 +64,9 @@ def match_rows(path: str, prompts: PromptSet, config: RunConfig) -> dict[str, st
     unchecked = {one: one for one in same_ids if one not in table_texts and one not in table_hashes}
     if prompts.facts and any(map(is_earlier_question_hash, table_hashes.values())):
         hashes = _earlier_hashes(config, texts.keys())
-    matches = _equal_values(hashes, table_hashes) | _equal_values(texts, table_texts)
+    variants = {one: question[:VARIANT_DIGITS] for one, question in hashes.items() if question}
+    matches = _equal_values(variants, {one: value for one, value in table_hashes.items() if ignores_case(value)})
+    matches |= _equal_values(hashes, table_hashes) | _equal_values(texts, table_texts)
     matches = (matches or _overlapping_texts(texts, table_texts)) | unchecked
     if unchecked and any(resolved(source).columns.id is None for source in config.data.train):
         _LOG.warning(

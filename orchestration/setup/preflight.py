@@ -66,6 +66,7 @@ from .evaluation_data import check_splits
 from .evaluation_passes import evaluated_prompts
 from .inputs import (
     choose_teacher,
+    count_trained_prompts,
     load_base_agreements,
     load_evaluation_prompts,
     load_training_prompts,
@@ -112,6 +113,8 @@ class Preflight:
     """The first prompt, exactly as the model receives it."""
     gpus: Sequence[Gpu] = ()
     """The GPUs that the run can use."""
+    num_shared: int = 0
+    """The number of evaluation prompts that the run or its ancestors train on. Without any, they are held out."""
 
     @property
     def prompts_hash(self) -> str:
@@ -125,6 +128,11 @@ class _Problems:
 
     machine: list[QuorumError] = field(default_factory=list)
     others: list[QuorumError] = field(default_factory=list)
+
+    def raise_any(self, config: RunConfig) -> None:
+        """Raise one error that lists all problems, if there are any."""
+        if found := self.machine + self.others:
+            raise _combine_errors([_with_full_names(error, config) for error in found])
 
     def attempt(self, check: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Run a check and return its result. If it raises a `QuorumError`, record the error and return None.
@@ -179,9 +187,10 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     num_evaluated = len(attempt(evaluated_prompts, config, evaluation) or ())
-    notes = _run_notes(config, train, evaluation, num_evaluated)
-    notes += attempt(check_round_trip, None if source else train, config.model, tokenizer) or []
-    notes += attempt(check_round_trip, evaluation, config.model, tokenizer) or []
+    num_shared = attempt(count_trained_prompts, config, train, evaluation) or 0
+    notes = _run_notes(config, train, evaluation, num_evaluated, num_shared)
+    for prompts in (None if source else train, evaluation):
+        notes += attempt(check_round_trip, prompts, config.model, tokenizer) or []
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_sources, run, mode, purpose) or [])
     notes += _check_learner(run, None if mode == "rollout_only" else model, plan, problems)
     if with_learner and model is not None:
@@ -193,15 +202,14 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
         corrected = changed(config, supported_dtypes(config, plan, gpus, model.model_type))
         memory, memory_notes = attempt(check_memory, corrected, plan, model, longest, gpus) or ([], [])
         notes += memory_notes
-    if found := problems.machine + problems.others:
-        raise _combine_errors([_with_full_names(error, config) for error in found])
+    problems.raise_any(config)
     assert plan is not None and model is not None
     plan = with_gpu_budget(config, plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
     notes += [*unread, *reward_notes(config.voting), *tool_notes(config, tokenizer, [train, evaluation])]
     told = tuple(with_full_names(note, config) for note in notes)
     return Preflight(
-        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus
+        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, num_shared
     )
 
 
@@ -237,10 +245,12 @@ def of_known_length(config: RunConfig) -> RunConfig:
     return changed(config, {"run.num_steps": num_steps})
 
 
-def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None, num_evaluated: int) -> list[str]:
+def _run_notes(
+    config: RunConfig, train: PromptSet, evaluation: PromptSet | None, num_evaluated: int, num_shared: int
+) -> list[str]:
     """Return the warnings about the prompts and the settings."""
-    notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
-    return notes + size_notes(config, len(train.prompts), num_evaluated)
+    notes = prompt_notes(train, evaluation, num_shared) + setting_notes(config, len(train.prompts)) + sql_notes(config)
+    return notes + size_notes(config, len(train.prompts), num_evaluated, num_shared)
 
 
 def _check_model(

@@ -15,7 +15,7 @@ from quorum.errors import QuorumError
 from quorum.text.reasoning import MARKERS, trailing_opening
 from quorum.text.template_reasoning import reasoning_format
 
-from .inputs import load_evaluation_prompts, load_run_prompts
+from .inputs import count_trained_prompts, load_evaluation_prompts, load_run_prompts
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class PromptSurvey:
     num_held_out: int = 0
     """The number of evaluation prompts."""
     num_shared: int = 0
-    """The number of evaluation prompts that are also training prompts."""
+    """The number of evaluation prompts that the run or its ancestors train on."""
 
 
 def expects_thinking(config: RunConfig, prompts: PromptSet, tokenizer: Any) -> bool:
@@ -56,7 +56,7 @@ def survey_prompts(config: RunConfig, limits: Sequence[int], *, with_training: b
             sets = [one for one in (train, held_out) if one is not None]
             thinks = expects_thinking(config, sets[0], tokenizer)
             num_held_out = len(held_out.prompts) if held_out else 0
-            num_shared = train.count_shared(held_out) if train and held_out else 0
+            num_shared = count_trained_prompts(config, train, held_out)
             longest = max(one.longest for one in sets)
             survey = PromptSurvey(len(sets[0].prompts), longest, thinks, num_held_out, num_shared)
             if not any(one.num_dropped_too_long for one in sets):

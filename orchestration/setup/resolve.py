@@ -13,6 +13,7 @@ from pathlib import Path
 from quorum.configs.choices import Choice, latest_choices, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.configs.setting_names import as_unset
 from quorum.configs.trust import run_of_config
 from quorum.errors import ConfigError, QuorumError, ResourceError
 from quorum.utils.ray_job import refuse_run_dir_in_upload
@@ -20,7 +21,7 @@ from quorum.voting.rewards.function_loader import with_absolute_function_paths, 
 
 from ..config_loader import load_run_config
 from ..records.checkpoint import latest_checkpoint
-from ..records.fork_record import first_group_id
+from ..records.fork_record import first_group_id, origin_step
 from ..records.layout_record import RESIZABLE, LayoutRecord
 from ..records.origins import Origins
 from .choosers.disk import choose_kept_checkpoints
@@ -38,7 +39,7 @@ from .choosers.memory import (
     choose_larger_micro_batch,
     choose_memory_settings,
 )
-from .choosers.selection import choose_selection
+from .choosers.selection import EXPORT, choose_selection
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_thinking_limit, choose_token_limits, choose_upper_limit
 from .choosers.training import (
@@ -57,7 +58,7 @@ from .resume.config import job_choices, resumed_changes
 from .resume.layout import ResumedLayout, layout_record
 from .resume.prompt_limit import prompt_limit_choices
 from .resume.repeated_run import kept_choices, repeated_changes
-from .resume.user_changes import UserChanges, new_origins
+from .resume.user_changes import EVALUATION_DATA, UserChanges, new_origins
 
 Chooser = Callable[[Draft], None]
 CHOOSERS: tuple[Chooser, ...] = (
@@ -176,6 +177,8 @@ def resolve(
     if not is_planned:  # A plan creates no directory and calls no function.
         refuse_run_dir_in_upload(given.run_path)
         given = with_answer_parameters(with_absolute_function_paths(given))
+    if changes is not None and EVALUATION_DATA in changes.settings and EXPORT not in changes.own:
+        given = as_unset(given, EXPORT)  # Too few evaluation prompts then get a hold-out, as in any new run.
     if with_learner:  # Decide which prompts the run evaluates, and keep them out of training.
         given = without_evaluated_questions(with_holdout(with_evaluated_splits(given), assumes_data=is_planned))
     choices = job_choices(given)
@@ -223,9 +226,9 @@ def _resolve_resume(changes: UserChanges, machine: Machine | None) -> ResolvedRu
     config = with_choices(config, choices)
     changes = replace(changes, last=with_choices(changes.last, choices), config=config)
     progress = _progress(changes)
-    new_draft = partial(Draft, machine=machine, progress=progress)
+    new_draft = partial(Draft, machine=machine, progress=progress, with_pilot=changes.has_other_data)
     again = choose_again(changes, held, partial(_choices_for, new_draft))
-    choices += [choice for choice in again if not choice.holds_in(config)]
+    choices += [choice for choice in again if not choice.holds_in(config) or choice.kind == "provisional"]
     run = ResolvedRun(with_choices(config, choices), machine, choices, path, failure, layout=layout.record)
     return replace(run, origins=changes.origins, progress=progress, has_other_data=changes.has_other_data)
 
@@ -234,8 +237,9 @@ def _progress(changes: UserChanges) -> Progress:
     if (found := latest_checkpoint(changes.path)) is None:
         return Progress()
     _, state = found
-    num_prompts = 0 if changes.has_other_data else state.next_group_id - first_group_id(changes.path)
-    return Progress(state.step, num_prompts)
+    if changes.has_other_data:
+        return Progress(state.step, 0, state.step)
+    return Progress(state.step, state.next_group_id - first_group_id(changes.path), origin_step(changes.path))
 
 
 def _choices_for(new_draft: Callable[[RunConfig], Draft], config: RunConfig) -> list[Choice] | None:

@@ -16,6 +16,7 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import RunReader
 
 from ..errors import QuorumError
+from ..migration import ignores_case
 from ..text.questions import hash_question
 from ..types import Role
 from .review.prompt_text import rendered_turns
@@ -27,8 +28,9 @@ COLUMNS = ("prompt_id", "prompt_text", "question_hash")
 class RunQuestions:
     """Gives the question hashes of a run's groups of one role.
 
-    A hash that is not stored comes from the prompt's row in the run's data, if that is on this machine and unchanged.
-    Otherwise it comes from the rendered prompt, without the chat template, the system prompt and the suffix.
+    A hash that is not stored, or that ignores case, comes from the prompt's row in the run's data, if that is on this
+    machine and unchanged. Otherwise it comes from the rendered prompt, without the chat template, the system prompt
+    and the suffix.
     """
 
     def __init__(self, run: Path, role: Role) -> None:
@@ -38,12 +40,13 @@ class RunQuestions:
 
     def of(self, row: Row) -> str:
         """Return the question hash for a row of a group file."""
-        if row["question_hash"] or not row["prompt_text"]:
-            return str(row["question_hash"] or row["prompt_id"])
+        stored = row["question_hash"] or ""
+        if (stored and not ignores_case(stored)) or not row["prompt_text"]:
+            return str(stored or row["prompt_id"])
         key = row["prompt_id"], hash(row["prompt_text"])
         if key not in self._derived:
             self._derived[key] = hash_question(self._question_texts(row["prompt_id"], row["prompt_text"]))
-        return self._derived[key]
+        return self._derived[key] if self._derived[key].startswith(stored) else stored
 
     def _question_texts(self, prompt_id: str, rendered: str) -> list[str]:
         in_data = self._texts_in_data.get(prompt_id)

@@ -10,7 +10,7 @@ from quorum.configs.load import show_config, show_override
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.monitoring.audit.stale_scores import stale_files
-from quorum.orchestration.records.export_evidence import MIN_HELD_OUT, holds_out_prompts
+from quorum.orchestration.records.export_evidence import MIN_HELD_OUT
 from quorum.orchestration.setup.checked_run import CheckedRun, check_run
 from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.updates import cache_advice, updates_advice
@@ -83,8 +83,8 @@ def _check_held_out_answers(run: CheckedRun) -> tuple[str, list[str]]:
     if stale:
         notes.append(f"The held-out answers have changed. A resume scores {counted(len(stale), 'evaluation')} again.")
     count = sum(references.get(one) is not None for one in held_out.column("prompt_id"))
-    if not holds_out_prompts(config):
-        return f"No prompts are held out, so the export will be unverified. {fix}", notes
+    if run.checked.num_shared:
+        return f"The evaluation is not held out from training, so the export will be unverified. {fix}", notes
     text = f"{count:,} of {len(held_out.prompts):,} held-out prompts have a ground-truth answer."
     if 0 < num_answered < MIN_HELD_OUT:
         text += f" With fewer than {MIN_HELD_OUT} answers, the export will be unverified."

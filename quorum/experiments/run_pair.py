@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.records.export_evidence import holds_out_prompts
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import RunReader
 
@@ -74,7 +73,7 @@ def _describe_side(name: str, run: RunReader, step: int) -> str:
     if not run.steps_done:
         return f"{name} stands for {run.config.model.path}."
     sentence = f"{name} stands for {model_name(step)}."
-    if not holds_out_prompts(run.config):
+    if not run.holds_out_prompts:
         return f"{sentence} It was evaluated on its training prompts."
     return f"{sentence} It was selected on these prompts, which favors it." if run.selection and step else sentence
 

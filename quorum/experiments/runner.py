@@ -39,7 +39,7 @@ from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
-from quorum.orchestration.setup.choosers.holdout import with_holdout
+from quorum.orchestration.setup.choosers.holdout import needs_evaluation_data, with_holdout
 from quorum.orchestration.setup.labels import check_label_table
 from quorum.orchestration.setup.resume.config import with_defaults_of_run, with_parts_of_run
 
@@ -154,8 +154,10 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
 
 def _with_evaluation_data(config: RunConfig) -> RunConfig:
     """Fill an unset `evaluation.data` as the run has stored it, or as it would choose it."""
-    if "data" in config.evaluation.model_fields_set or not (config.run_path / "run.json").is_file():
+    if not (config.run_path / "run.json").is_file():
         return with_holdout(config)
+    if not needs_evaluation_data(config):
+        return config
     stored = stored_config(config.run_path)
     return changed(with_parts_of_run(config, stored), {"evaluation.data": stored.evaluation.data})
 

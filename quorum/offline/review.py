@@ -25,7 +25,7 @@ from quorum.data.sources.rows import content_fingerprint, source_format
 from quorum.data.sources.splits import FOR_SCORING
 from quorum.data.sources.stored_questions import has_words_of, read_questions
 from quorum.learner.checkpoint import MANIFEST
-from quorum.migration import review_key_fields
+from quorum.migration import lists_question, review_key_fields
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps
 from quorum.orchestration.records.checkpoint_files import STATE_FILE
@@ -34,6 +34,7 @@ from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.trained_questions import inherited_questions
 from quorum.orchestration.setup.evaluation_data import with_evaluated_splits
 
 from .. import __version__
@@ -104,13 +105,15 @@ def review(
 
 
 def _drop_trained(items: list[Item], reader: RunReader, *, is_kept: bool) -> tuple[list[Item], list[str]]:
-    """Remove the items whose prompt the run trained on, unless `is_kept` is set. Also return a note for the user."""
-    trained: set[str | None] = set()
-    wanted = {key for item in items for key in (item.prompt.text, item.question_hash) if key}
+    """Remove the items that the run or an ancestor trained on, unless `is_kept`. Also return a note for the user."""
+    trained = inherited_questions(reader.path)
+    texts = {item.prompt.text for item in items}
     for part in reader.groups(["prompt_text", "question_hash"]):
-        trained |= wanted.intersection([*part["prompt_text"].to_pylist(), *part["question_hash"].to_pylist()])
-    held_out = [item for item in items if trained.isdisjoint((item.prompt.text, item.question_hash))]
-    if not trained:
+        trained.update(texts.intersection(part["prompt_text"].to_pylist()))
+        trained.update(filter(None, part["question_hash"].to_pylist()))
+    untrained = (item for item in items if not lists_question(trained, item.question_hash or ""))
+    held_out = [item for item in untrained if item.prompt.text not in trained]
+    if len(held_out) == len(items):
         return items, []
     fact = f"The run trained on {len(items) - len(held_out):,} of the {len(items):,} prompts."
     if is_kept:

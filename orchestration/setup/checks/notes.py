@@ -15,7 +15,6 @@ from quorum.learner.model.lora_lag import rounding_warning
 from quorum.utils.terminal import counted, shell_quote
 
 from ...planning.fit_suggestions import LORA_RATE
-from ...records.export_evidence import holds_out_prompts
 from ..evaluation_passes import health_notes
 from .balance_checks import balance_notes
 from .prompt_notes import instruction_notes
@@ -84,7 +83,7 @@ def _warmup_notes(config: RunConfig) -> list[str]:
     ]
 
 
-def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[str]:
+def size_notes(config: RunConfig, num_trained: int, num_evaluated: int, num_shared: int = 0) -> list[str]:
     """Warn if a run has too few prompts to train on, or to select a model with."""
     if config.run.mode != "train" or not num_trained:
         return []
@@ -94,7 +93,7 @@ def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[
             f"The run trains on only {counted(num_trained, 'prompt')}, so the model may just memorize its answers. "
             "Use a few hundred prompts or more."
         )
-    kind = "held-out prompt" if holds_out_prompts(config) else "training prompt"
+    kind = "training prompt" if num_shared else "held-out prompt"
     if config.selects_model and num_evaluated < FEW_PROMPTS:
         notes.append(
             f"The best model is selected on only {counted(num_evaluated, kind)}, so chance may decide. "

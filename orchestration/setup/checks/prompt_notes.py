@@ -37,10 +37,10 @@ _REMARK_NOTES = {
 }
 
 
-def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
+def prompt_notes(train: PromptSet, evaluation: PromptSet | None, num_shared: int = 0) -> list[str]:
     """Return notes on prompts that are too long, malformed, duplicated or used for both training and evaluation."""
     notes = _notes_on(train, "training") + (_notes_on(evaluation, "evaluation") if evaluation is not None else [])
-    if evaluation is not None and (num_shared := train.count_shared(evaluation)):
+    if evaluation is not None and num_shared:
         notes.append(
             f"{num_shared:,} of {len(evaluation.prompts):,} evaluation prompts are also training prompts, so their "
             "accuracy is not a held-out result. By default, the run then selects no model by its accuracy."

@@ -32,6 +32,8 @@ class Progress(NamedTuple):
 
     num_steps: int = 0
     num_prompts: int = 0
+    origin_step: int = 0
+    """The step at which a fork took the present data. The schedule of evaluations counts from there."""
 
 
 class Draft:

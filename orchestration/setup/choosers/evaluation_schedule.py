@@ -54,7 +54,7 @@ def choose_evaluation_schedule(draft: Draft) -> None:
         return
     config = draft.config
     prompts = load_run_prompts(config, evaluation_sources(config), load_tokenizer(config.model))
-    num_steps = config.run.num_steps
+    num_steps = max(1, config.run.num_steps - draft.progress.origin_step)
     skip = config.evaluation.skip_prompts
     sizes = [max(1, size - skip) for size in Counter(prompts.column("data_source")).values()]
     prompt_tokens = fmean(map(len, islice(prompts.column("token_ids"), 1000)))

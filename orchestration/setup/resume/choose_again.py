@@ -27,6 +27,7 @@ _INTERVALS = ("checkpoint.every_steps", "guard.patience_steps", "evaluation.ever
 _MEASURED = frozenset({COMPLETION, EVALUATION_LIMIT, "rollout.max_model_len"})
 """The settings that a pilot chooses."""
 _PILOT_INPUTS = ("model", "data", EVALUATION_LIMIT, *SAMPLING)
+_OF_EVALUATION = ("evaluation", "guard", "checkpoint.export", "checkpoint.best_metric", "checkpoint.keep_best")
 _WHY_DEFAULT = "the default suits the changed settings"
 
 
@@ -41,7 +42,8 @@ def held_in_resume(changes: UserChanges) -> frozenset[str]:
     """Return the settings that Quorum chooses once for a run, whatever a resume changes.
 
     The size of a step stays, because users count in steps. The size of an evaluation stays, because another one would
-    begin a second curve. The placement follows only the GPUs.
+    begin a second curve. The placement follows only the GPUs. A fork with other data gets its own token limits and
+    its own evaluation.
     """
     held = {name for name in all_settings() if not is_changeable(name)}
     held |= {*held_in_new_run(changes), *PLACEMENT, *_STEP, COMPLETION, EVALUATION_LIMIT}
@@ -54,7 +56,7 @@ def held_in_resume(changes: UserChanges) -> frozenset[str]:
     if read_learned_budgets(changes.path):
         held.add(MICRO_BATCH)
     if changes.has_other_data:
-        held.remove(PROMPT)
+        held -= {PROMPT, *_MEASURED, *_EVALUATION_SIZE}
     return frozenset(held)
 
 
@@ -96,6 +98,9 @@ def choose_again(
     has_other_pilot = COMPLETION in names or any(is_under(name, _PILOT_INPUTS) for name in changes.settings)
     if has_other_pilot and COMPLETION not in held:
         names |= _MEASURED & automatic & chosen
+    if changes.has_other_data:
+        stale = differing_settings(changes.config, after) & automatic
+        names |= {name for name in stale if is_under(name, _OF_EVALUATION)} | ({COMPLETION} & automatic)
     if after.run.num_epochs is not None:  # The steps also depend on the run's progress, which is no setting.
         names |= {STEPS, DECAY} & automatic
     by_setting = {choice.setting: choice for choice in latest_choices(new_choices)}

@@ -19,6 +19,7 @@ from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed, given_settings
+from quorum.configs.setting_names import as_unset
 from quorum.configs.trust import run_of_config
 from quorum.errors import ConfigError
 from quorum.learner.checkpoint import read_manifest
@@ -39,6 +40,7 @@ from ...records.store import is_url
 from ...records.stretches import Stretch
 from ..checks.model_checks import check_same_rope
 from ..choosers.hardware import HARDWARE_SETTINGS
+from ..choosers.holdout import needs_evaluation_data, watching_training_prompts, with_held_out_parts
 from ..evaluation_data import with_replaced_files, with_splits_of_run
 from .choose_again import as_given, held_in_resume
 from .fork_data import DATA_SETTINGS, may_take_other_data, names_other_data, with_other_data
@@ -83,13 +85,13 @@ def resumed_changes(source: str | Path | RunConfig | None, overrides: Sequence[s
     refuse_unrecorded_edit(path, old)
     new = _without_store_of_original(path, changes.config, old, overrides)
     new = _with_values_of_run(with_replaced_files(new, old, words), old)
+    trained = last_settings(path, old)
     is_fork = may_take_other_data(path, new)
     has_other_data = is_fork and names_other_data(old, new)
     if not has_other_data:
         new = read_places(path).with_prompt_ids(with_moved_evaluation_data(new, old, words))
-    trained = last_settings(path, old)
+        new = with_own_evaluation_limit(path, trained, new, words)
     refuse_fixed_changes(path, trained, new, overrides, DATA_SETTINGS if has_other_data else ())
-    new = with_own_evaluation_limit(path, trained, new, words)
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = changed(new, {"run.dir": str(path)})
     changes = replace(changes, config=new)
@@ -99,11 +101,23 @@ def resumed_changes(source: str | Path | RunConfig | None, overrides: Sequence[s
     for warning in code_changes(path, old, new, read_info(path).started_at):
         _LOG.warning(warning)
     if not has_other_data:
-        new = with_resumed_split(new, old, path)
+        new = with_resumed_split(_with_enough_prompts(replace(changes, config=new)), old, path)
         has_other_data = is_fork and not has_same_data(path, new, old)
     if has_other_data:
-        new = with_other_data(new, old, path, words)
+        new = with_other_data(replace(changes, config=new))
     return replace(changes, config=new, has_other_data=has_other_data)
+
+
+def _with_enough_prompts(changes: UserChanges) -> RunConfig:
+    """Keep a resumed run guarded if the user replaces its evaluation data by a few prompts."""
+    config = changes.config
+    is_replaced = config.evaluation.data != changes.last.evaluation.data and bool(config.evaluation.data)
+    if not is_replaced or not changes.last.selects_model or "checkpoint.export" in changes.own:
+        return config
+    for complete in (with_held_out_parts, watching_training_prompts):
+        if needs_evaluation_data(as_unset(config, "checkpoint.export")):
+            config = complete(config)
+    return config
 
 
 def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Choice] = ()) -> RunConfig:

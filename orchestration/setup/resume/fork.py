@@ -20,6 +20,7 @@ from ...records.run_config import config_edits, last_config
 from ...records.run_dir import already_exists_error, is_vacant, read_info
 from ...records.store import is_url
 from ...records.stretches import Stretch, read_stretches, values_before, with_values
+from ...records.trained_questions import questions_of_earlier_data
 from .stretch_text import stretches_in_force
 from .unrecorded_edits import refuse_unrecorded_edit
 
@@ -64,7 +65,13 @@ def plan_fork(parent: Path, checkpoint: str | Path, overrides: Sequence[str]) ->
     record = ForkRecord(parent=str(parent), parent_id=info.run_id, step=step, incarnation=info.incarnation)
     if (earlier := read_fork(parent)) is not None:
         first = min(earlier.first_group_id, state.next_group_id)
-        record = replace(record, first_group_id=first, held_out_questions=earlier.held_out_questions)
+        record = replace(
+            record,
+            first_group_id=first,
+            origin_step=earlier.origin_step,
+            held_out_questions=earlier.held_out_questions,
+            trained_questions=tuple(sorted(questions_of_earlier_data(earlier))),
+        )
     return ForkFiles(record, config, edits, kept)
 
 

@@ -1,4 +1,7 @@
-"""Gives a fork other training prompts than its parent's, and keeps the parent's held-out questions out of them."""
+"""Gives a fork other training prompts than its parent's, and divides them as in a new run.
+
+No question that an ancestor has held out is trained on, and none that an ancestor has trained on is held out.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +15,24 @@ from quorum.configs.data_sections import HeldOutPrompts
 from quorum.configs.identity import identity_differences, is_changeable, is_under
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed, without_settings
-from quorum.configs.setting_names import names_in
+from quorum.configs.setting_names import as_unset, names_in
+from quorum.data.sources.identity import resolved, source_identities
+from quorum.data.sources.reasoning_gym_source import PREFIX
+from quorum.data.sources.rows import content_fingerprint
 from quorum.data.sources.stored_questions import question_hashes
-from quorum.errors import ConfigError, DataError
-from quorum.types import Role
+from quorum.errors import DataError
+from quorum.migration import lists_question
+from quorum.types import Role, prompt_id_of
 
-from ...records.export_evidence import is_trained_on
+from ...records.export_evidence import MIN_HELD_OUT
 from ...records.fork_record import read_fork
 from ...records.run_dir import read_info
 from ...records.run_reader import RunReader
+from ...records.trained_questions import inherited_questions
+from ..choosers.holdout import held_out_keys, needs_evaluation_data, watching_training_prompts, with_held_out_parts
+from ..choosers.selection import EXPORT
 from ..evaluation_data import prompt_suffixes, without_evaluated_questions
+from .user_changes import EVALUATION_DATA, UserChanges
 
 DATA_SETTINGS = ("data.train", "data.max_prompt_tokens")
 """The settings that a fork with other prompts may change, although a resume may not."""
@@ -35,24 +46,26 @@ def may_take_other_data(path: Path, config: RunConfig) -> bool:
 
 
 def names_other_data(old: RunConfig, new: RunConfig) -> bool:
-    """Return whether `data.train` has changed. A file of the same name has only moved if the old one is gone."""
+    """Return whether `data.train` has changed.
+
+    A file of the same name has only moved if the old one is gone, or has the same content.
+    """
     if any(is_under(name, ("data.train",)) and not is_changeable(name) for name in identity_differences(old, new)):
         return True
     pairs = zip(old.data.train, new.data.train, strict=True)
-    return any(os.path.exists(one.path) and not _is_same_data(one, other) for one, other in pairs)
+    moved = [(one, other) for one, other in pairs if os.path.exists(one.path) and not _is_same_data(one, other)]
+    return any(content_fingerprint(one) != content_fingerprint(other) for one, other in moved)
 
 
 def _is_same_data(one: DataSource, other: DataSource) -> bool:
     return Path(one.path).resolve() == Path(other.path).resolve()
 
 
-def with_other_data(new: RunConfig, old: RunConfig, path: Path, words: Sequence[str]) -> RunConfig:
-    """Divide the data of a fork whose prompts differ from those in `old`. `words` holds the user's changes.
-
-    Raises:
-        ConfigError: The fork would take its parent's training prompts for held-out ones.
-    """
-    typed = names_in(words)
+def with_other_data(changes: UserChanges) -> RunConfig:
+    """Divide the data of a fork whose prompts differ from its parent's."""
+    old, new = changes.last, changes.config
+    typed = names_in(changes.words)
+    has_own_part = False
     for index, source in enumerate(new.data.train):
         place = f"data.train.{index}"
         is_replaced = not typed.isdisjoint({"data.train", place})
@@ -60,6 +73,7 @@ def with_other_data(new: RunConfig, old: RunConfig, path: Path, words: Sequence[
         inherited = old.data.train[index] if index < len(old.data.train) else None
         if is_replaced:  # Only the `part` of a new entry may have been filled in from the run.
             own |= {name for name in _OF_ONE_FILE if name != "part" or not inherited or source.part != inherited.part}
+        has_own_part |= "part" in own and source.part != "all"
         new = changed(new, {place: _divided_source(source, old, own)})
     for index, source in enumerate(new.evaluation.data):
         earlier = next(
@@ -67,19 +81,56 @@ def with_other_data(new: RunConfig, old: RunConfig, path: Path, words: Sequence[
         )
         if earlier is not None:
             new = changed(new, {f"evaluation.data.{index}": source.with_held_out(earlier.held_out)})
-        if is_trained_on(source, old) and not is_trained_on(source, new):
-            raise ConfigError(
-                f"The parent has trained on {source.path}, so a fork with other prompts cannot hold it out. Set "
-                "evaluation.data=[{path: FILE}] to evaluate another file, or evaluation.data=[]."
-            )
+    held_out = held_out_questions(old, changes.path)
+    undivided = _as_in_new_run(replace(changes, config=new))
+    if not has_own_part and new.run.mode == "train" and needs_evaluation_data(undivided):
+        new = _with_own_holdout(undivided, held_out, inherited_questions(changes.path))
     new = without_evaluated_questions(new)
-    questions = held_out_questions(old, path)
-    for index, own_questions in enumerate(question_hashes(new.data.train, prompt_suffixes(new))):
-        source = new.data.train[index]
-        shared = (prompt_id for prompt_id, question in own_questions.items() if question in questions)
+    for index, source in enumerate(new.data.train):
+        shared = _ids_of_questions(new, new.data.train, index, held_out)
         prompts = replace(source.held_out, excluded_ids=tuple(sorted({*source.held_out.excluded_ids, *shared})))
         new = changed(new, {f"data.train.{index}": source.with_held_out(prompts)})
     return new
+
+
+def _as_in_new_run(changes: UserChanges) -> RunConfig:
+    """Return the fork's configuration without the evaluation sources and the division that Quorum has added."""
+    config = changes.config
+    trained = {source.path for source in (*changes.last.data.train, *config.data.train)}
+    given = tuple(source for source in config.evaluation.data if source.path not in trained)
+    if EXPORT not in changes.own:
+        config = as_unset(config, EXPORT)
+    if EVALUATION_DATA not in changes.own:
+        config = without_settings(config, [EVALUATION_DATA])
+    else:
+        config = changed(config, {EVALUATION_DATA: given})
+    whole = (changed(source, {"part": "all"}).with_held_out(HeldOutPrompts()) for source in config.data.train)
+    return changed(config, {"data.train": tuple(whole)})
+
+
+def _with_own_holdout(config: RunConfig, held_out: set[str], trained: set[str]) -> RunConfig:
+    """Hold out the usual part of each source, and the ancestors' `held_out` questions, except for `trained` ones."""
+    sources = []
+    for source in config.data.train:
+        every_row = source if source.path.startswith(PREFIX) else changed(source, {"size": None})
+        [name] = source_identities([source])
+        usual = {prompt_id_of(name, key) for key in held_out_keys(source)}
+        prompt_ids = usual | _ids_of_questions(config, [every_row], 0, held_out)
+        prompt_ids -= _ids_of_questions(config, [every_row], 0, trained)
+        prompts = HeldOutPrompts(name, resolved(source).columns.id, tuple(sorted(prompt_ids)))
+        sources.append(changed(source, {"part": "train"}).with_held_out(prompts) if prompt_ids else source)
+    if sum(len(source.held_out.prompt_ids) for source in sources) < MIN_HELD_OUT:
+        return watching_training_prompts(config)
+    return with_held_out_parts(changed(config, {"data.train": tuple(sources)}))
+
+
+def _ids_of_questions(config: RunConfig, sources: Sequence[DataSource], index: int, listed: set[str]) -> set[str]:
+    """Return the IDs of the prompts in `sources[index]` whose questions are `listed`, with or without a suffix."""
+    if not listed:
+        return set()
+    suffixes = [suffix for suffix in prompt_suffixes(config) if suffix]
+    forms = [question_hashes(sources, own)[index] for own in ([[], suffixes] if suffixes else [[]])]
+    return {prompt_id for form in forms for prompt_id, question in form.items() if lists_question(listed, question)}
 
 
 def _divided_source(source: DataSource, old: RunConfig, own: set[str]) -> DataSource:
@@ -92,12 +143,16 @@ def _divided_source(source: DataSource, old: RunConfig, own: set[str]) -> DataSo
 
 def held_out_questions(config: RunConfig, path: Path) -> set[str]:
     """Return the hashes of the questions that the run in `path`, or an ancestor of it, has held out."""
-    fork = read_fork(path)
+    fork, run = read_fork(path), RunReader(path)
     questions = set(fork.held_out_questions if fork else ())
-    sources = [source for source in config.evaluation.data if not is_trained_on(source, config)]
+    suffixes = prompt_suffixes(config)
     with suppress(DataError):  # The stored evaluations still name the questions that were scored.
-        questions.update(*(own.values() for own in question_hashes(sources, prompt_suffixes(config))))
-    if len(sources) == len(config.evaluation.data):
-        for part in RunReader(path).groups(["question_hash"], Role.EVAL):
+        asked = [set(own.values()) for own in question_hashes(config.evaluation.data, suffixes)]
+        if not run.holds_out_prompts:
+            trained = {question for own in question_hashes(config.data.train, suffixes) for question in own.values()}
+            asked = [own for own in asked if own.isdisjoint(trained)]
+        questions.update(*asked)
+    if run.holds_out_prompts:
+        for part in run.groups(["question_hash"], Role.EVAL):
             questions.update(filter(None, part["question_hash"].to_pylist()))
     return questions

@@ -121,8 +121,8 @@ def new_stretch(path: Path, new: RunConfig, prompts_hash: str, *, has_other_data
         changes=steered_settings(old, new),
         code=edited_readers(path, new, info.incarnation),
         earlier_rules=info.readers if follows_other_rules(path) else None,
-        has_other_prompts=prompts_hash != info.prompts_hash,
-        has_other_data=has_other_data and prompts_hash != info.prompts_hash,
+        has_other_prompts=has_other_data or prompts_hash != info.prompts_hash,
+        has_other_data=has_other_data,
     )
     # The steps after an earlier checkpoint were trained with other settings than they will be now.
     goes_back = any(stretch.step < earlier.step for earlier in stretches_in_force(path))

@@ -16,7 +16,6 @@ from quorum.orchestration.guard.guard import health_of_run
 from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions
 from quorum.orchestration.monitoring.vote_metrics import by_cluster, majority_of
-from quorum.orchestration.records.export_evidence import holds_out_prompts
 from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE
@@ -216,7 +215,7 @@ class RunView(RunReader):
     @property
     def prompt_kind(self) -> str:
         """The word that describes the evaluated prompts: "held-out", or "training" if the run trains on them."""
-        return "training" if self.config.evaluation.data and not holds_out_prompts(self.config) else "held-out"
+        return "training" if self.config.evaluation.data and not self.holds_out_prompts else "held-out"
 
     @cached_property
     def prompt_texts(self) -> dict[str, str]:

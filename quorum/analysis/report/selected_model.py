@@ -24,7 +24,7 @@ def export_outcome(run: RunReader) -> list[str]:
     """Say briefly which model the run has exported, whether it is unverified, and whether the run ended early."""
     if (selection := run.selection) is None:
         return [*_describe_unselected(run), *_describe_unverified(run)[:1]]
-    reason = "" if selection.step == selection.candidates[-1] else ", because no later model was judged better"
+    reason = "" if selection.step >= selection.candidates[-1] else ", because no later model was judged better"
     said = [f"model/ holds {model_name(selection.step)}{reason}.", *_describe_unverified(run)[:1]]
     if selection.stop_reason:
         said.append(f"A sign of collapse ended training after {counted(selection.candidates[-1], 'step')}.")
@@ -40,7 +40,7 @@ def describe_export(run: RunReader) -> list[str]:
 def _describe_unverified(run: RunReader) -> list[str]:
     if not run.has_export or is_verified(run, run.judged_step):
         return []
-    return [UNVERIFIED, f"To check it, run `{review_command(run.config, shell_quote(run.path))}`."]
+    return [UNVERIFIED, f"To check it, run `{review_command(run, shell_quote(run.path))}`."]
 
 
 def _describe_unselected(run: RunReader) -> list[str]:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.export_evidence import holds_out_prompts, review_command
+from quorum.orchestration.records.export_evidence import review_command
 from quorum.orchestration.records.jsonl import Row
 
 from ...utils.terminal import counted, shell_quote
@@ -84,12 +84,10 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
         said += [] if found is None else _describe_gain_from_answering(view, found)
         if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
-            command = review_command(view.config, shell_quote(view.path))
+            command = review_command(view, shell_quote(view.path))
             advice = f"To find out whether training helped, run `{command}`."
             notes += (
-                [advice]
-                if holds_out_prompts(view.config)
-                else [advice, "FILE must hold prompts that were not trained on."]
+                [advice] if view.holds_out_prompts else [advice, "FILE must hold prompts that were not trained on."]
             )
         said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
         return Verdict(opening + said, rows, notes, command)
