@@ -118,7 +118,8 @@ class EvaluationSection(Section):
     every_steps: StepInterval = 0
     """Evaluate every N steps, as well as before the first step and after the last. N can have a fraction: 2.5 evaluates
     after steps 3, 5, 8, 10 and so on. If the setting is unset, Quorum chooses `doubling_from`. A run of 50 steps or
-    more then also gets up to ten even intervals, as far as its evaluations stay under a tenth of its tokens.
+    more then also gets up to ten even intervals, as far as its evaluations would stay under a tenth of its tokens with
+    4 completions per prompt.
     """
     doubling_from: StepInterval = 0
     """Also evaluate after N steps, then after 2N, 4N and so on. 0 disables these evaluations."""
@@ -136,7 +137,9 @@ class EvaluationSection(Section):
     `guard.patience_steps` steps apart.
     """
     completions_per_prompt: GroupSize = 16
-    """Number of completions per evaluation prompt, which is the n in avg@n and maj@n. If unset, training uses 4."""
+    """Number of completions per evaluation prompt, which is the n in avg@n and maj@n. If unset, training uses 4.
+    With fewer than 200 held-out prompts, it uses up to 64, as far as evaluations stay within a quarter of the run.
+    """
     max_completion_tokens: PositiveInt | None = None
     """Maximum length of an evaluation completion in tokens. None uses `rollout.max_completion_tokens`."""
     temperature: EvalTemperature = 1.0
@@ -159,7 +162,8 @@ class EvaluationSection(Section):
     greedy: Literal["first_and_last", "always", "never"] = "first_and_last"
     """The evaluations that also generate one greedy completion per prompt, for `eval/greedy_accuracy` and the summary.
     If the run selects its model or may stop early, any evaluation can decide, so `first_and_last` acts like
-    `always`. With `temperature: 0`, the evaluation is already greedy and this setting has no effect.
+    `always`. With `temperature: 0`, the evaluation is already greedy and this setting has no effect. With `never`,
+    sampled accuracy decides the verdict. If unset, it is `never` for a thinking model.
     """
 
     def num_scheduled(self, num_steps: int) -> int:
@@ -683,12 +687,6 @@ class RunConfig(Section):
     def _checkpoint_problems(self, is_final: bool) -> Iterator[str]:
         section = self.checkpoint
         evaluation = self.evaluation
-        needs_greedy = section.best_metric == "auto" and section.export == "best"
-        if needs_greedy and evaluation.greedy == "never" and evaluation.temperature:
-            yield (
-                "selecting the best model needs greedy answers, but evaluation.greedy is never; remove that setting, "
-                "or set checkpoint.export=last"
-            )
         if not section.keep_best or self.run.mode != "train":  # the other modes run no evaluation
             return
         is_open = {name: not is_final and name not in evaluation.model_fields_set for name in ("data", "every_steps")}

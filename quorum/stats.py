@@ -19,6 +19,11 @@ import numpy as np
 _Z_95 = 1.96
 _MIN_STRATUM = 10
 """The fewest prompts from which the spread within one data source is estimated."""
+_LASTING_PADDING = 0.6
+"""The fraction of the added prompts' variance that no number of samples removes.
+
+It is fitted with `scripts/benchmarks/verdict_power.py`, so that intervals cover a gain from only a few prompts.
+"""
 
 
 class Interval(NamedTuple):
@@ -99,24 +104,48 @@ def mean_interval(scores: Sequence[float], sources: Sequence[str], questions: Se
     mean = float(means.mean())
     # The sources are fixed, so the differences between their means are not sampling noise.
     aligned = scores - np.where(sizes >= _MIN_STRATUM, means - mean, 0)[index]
-    return _padded_interval(mean, aligned, sources, questions, [0, 0, 1, 1])
+    return _padded_interval(mean, aligned, sources, questions, [0, 0, 1, 1], lowest=0)
 
 
 def paired_difference(
-    scores: Sequence[float], baseline: Sequence[float], sources: Sequence[str], questions: Sequence[str] = ()
+    scores: Sequence[float],
+    baseline: Sequence[float],
+    sources: Sequence[str],
+    questions: Sequence[str] = (),
+    num_samples: int = 1,
+    num_candidates: int = 1,
 ) -> Interval:
     """Return the mean of `scores` minus the mean of `baseline` on the same prompts, with a 95% interval.
 
     The interval is a normal approximation with two added prompts, whose differences are +1 and -1. For right-or-wrong
     scores from one source, this is the Bonett-Price interval for paired proportions.
+
+    Args:
+        num_samples: the number of completions whose mean each score is. The added variance shrinks with it, down to an
+            allowance for rare prompts that change completely and that the sample may lack.
+        num_candidates: the number of models from which `scores` was selected. The allowance does not grow with it,
+            because all candidates lack the same prompts.
     """
     differences = [one - other for one, other in zip(scores, baseline, strict=True)]
     mean = source_mean(differences, sources, questions)
-    return _padded_interval(mean, np.array(differences), sources, questions, [-1, 1])
+    added = 1 / math.sqrt(num_samples)
+    padded = _padded_interval(mean, np.array(differences), sources, questions, [-added, added], lowest=-1)
+    _, low, high = selected_interval(padded, num_candidates)
+    weights = _weights(sources, questions)
+    num_prompts = 1 / float(weights @ weights)
+    allowance = _Z_95 * math.sqrt(2 * _LASTING_PADDING * (1 - 1 / num_samples)) / (num_prompts + 2)
+    margin = (high - low) / 2
+    extra = math.hypot(margin, allowance) - margin
+    return Interval(mean, min(mean, max(-1.0, low - extra)), max(mean, min(1.0, high + extra)))
 
 
 def _padded_interval(
-    mean: float, values: np.ndarray, sources: Sequence[str], questions: Sequence[str], added: Sequence[float]
+    mean: float,
+    values: np.ndarray,
+    sources: Sequence[str],
+    questions: Sequence[str],
+    added: Sequence[float],
+    lowest: float,
 ) -> Interval:
     """Return a normal interval for `mean`, as if there were further prompts with the extreme values in `added`."""
     weights = _weights(sources, questions)
@@ -128,7 +157,7 @@ def _padded_interval(
     weights /= weights.sum()
     center = weights @ np.append(np.full(len(values), mean), added)
     margin = _Z_95 * np.linalg.norm(weights * (np.append(values, added) - center))
-    low, high = np.clip([center - margin, center + margin], min(added), max(added)).tolist()
+    low, high = np.clip([center - margin, center + margin], lowest, 1).tolist()
     return Interval(mean, low, high)
 
 
@@ -188,6 +217,7 @@ def difference_over_seeds(
     baseline: Sequence[Sequence[float]],
     sources: Sequence[str],
     questions: Sequence[str] = (),
+    num_samples: int = 1,
 ) -> Interval:
     """Return the difference between two sets of runs, with a 95% interval that covers both prompts and seeds.
 
@@ -197,7 +227,8 @@ def difference_over_seeds(
     mean of those and the pooled ones. A side with one run adds no variation between seeds.
     """
     sides = [np.array(scores, dtype=float), np.array(baseline, dtype=float)]
-    paired = paired_difference(sides[0].mean(axis=0).tolist(), sides[1].mean(axis=0).tolist(), sources, questions)
+    ours, theirs = (side.mean(axis=0).tolist() for side in sides)
+    paired = paired_difference(ours, theirs, sources, questions, num_samples)
     weights = _weights(sources, questions)
     repeated = [side for side in sides if len(side) > 1]
     variances = [float(np.var(side @ weights, ddof=1)) / len(side) for side in repeated]

@@ -32,6 +32,7 @@ from ..setup.evaluation_passes import (
     EvaluationPasses,
     evaluation_passes,
     greedy_sampling,
+    is_judged_by_samples,
     main_sampling,
     needs_diversity,
     needs_greedy_pass,
@@ -190,7 +191,7 @@ class Evaluator:
         values |= compared
         values |= class_metrics(self._prompts, self._config.voting, now.majorities, anchor.majorities)
         if needs_diversity(self._config):
-            values |= diversity_at(self._config.run_path, step)
+            values |= diversity_at(self._config.run_path, step, by_samples=is_judged_by_samples(self._config))
         if (again := drawn.get(Role.PROBE)) is not None:
             both = [index for index in tallies if index in again]
             share = consistency([tallies[index] for index in both], [again[index] for index in both])

@@ -30,10 +30,15 @@ _COLUMNS = (
 )
 
 
-def diversity_at(run_path: Path, step: int) -> dict[str, float]:
-    """Compare the stored greedy answers after `step` steps with the first ones that have the same settings."""
+def diversity_at(run_path: Path, step: int, *, by_samples: bool = False) -> dict[str, float]:
+    """Compare the stored greedy answers after `step` steps with the first ones that have the same settings.
+
+    `by_samples` takes each prompt's majority answer in place of the greedy one.
+    """
     outdated = incomparable_attempts(run_path)
-    files = {at: file for at, file in RunReader(run_path).greedy_files().items() if file.incarnation not in outdated}
+    run = RunReader(run_path)
+    stored = run.evaluation_files if by_samples else run.greedy_files()
+    files = {at: file for at, file in stored.items() if file.incarnation not in outdated}
     if step not in files:
         return {}
     return diversity_metrics(_read_answers(files[min(files)].path), _read_answers(files[step].path))

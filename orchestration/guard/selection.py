@@ -108,8 +108,10 @@ class Candidates:
             gain = row[GREEDY] - self._baseline[GREEDY]
         if gain < -MAX_GREEDY_LOSS:
             return f"its greedy accuracy was {-100 * gain:.1f} points lower"
+        if self.basis == ACCURACY and GREEDY not in self._baseline and SAMPLED in row:
+            gain = row[SAMPLED] - self._baseline[SAMPLED]
         moved, margin = 1 - row.get(DIVERSITY, 1), CLEAR * row.get(DIVERSITY_NOISE, 0)
         # On imbalanced data, a move to the common answers can be right. Only a clear gain in accuracy shows that.
         if moved > max(MAX_DIVERSITY_LOSS, margin) and gain <= margin:
-            return f"{moved:.0%} of its greedy answers moved to the most common ones or disappeared"
+            return f"{moved:.0%} of its answers moved to the most common ones or disappeared"
         return ""

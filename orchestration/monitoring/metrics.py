@@ -205,7 +205,7 @@ eval/modal_answer_share | share | Fraction of evaluation prompts that share the 
 eval/distinct_answers | count | Number of distinct top answers across the evaluation prompts
 eval/class_overlap | share | Overlap between the distributions of majority classes now and in the baseline evaluation
 eval/class_overlap_noise | share | Estimated sampling noise of eval/class_overlap
-eval/diversity | share | 1 minus the fraction of prompts that the most common greedy answers have gained
+eval/diversity | share | 1 minus the fraction of prompts that the most common greedy (or majority) answers have gained
 eval/diversity_noise | share | Estimated sampling noise of eval/diversity
 eval/label_flip_share | share | Fraction of prompts whose majority answer changed since the previous evaluation
 eval/consistency_share | share | Fraction of prompts with the same majority answer at both evaluation temperatures

@@ -119,6 +119,11 @@ def greedy_sampling(config: RunConfig) -> SamplingSettings:
     return evaluation_sampling(section, config.evaluation_completion_tokens, config.rollout.stop)
 
 
+def is_judged_by_samples(config: RunConfig) -> bool:
+    """Return whether the run's evaluations never decode greedily, so that sampled accuracy decides its verdict."""
+    return config.evaluation.greedy == "never" and config.evaluation.temperature > 0
+
+
 def needs_greedy_pass(config: RunConfig, step: int, num_rollbacks: int, may_stop: bool = False) -> bool:
     """Return whether the evaluation after `step` training steps must generate greedy completions in an extra pass.
 

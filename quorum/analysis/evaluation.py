@@ -18,7 +18,7 @@ from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.setup.choosers import selection
 
-from ..stats import Interval, paired_difference, selected_interval, source_mean
+from ..stats import Interval, paired_difference, source_mean
 from ..text.questions import question_of_row
 from ..types import Role
 from ..utils.terminal import counted
@@ -166,6 +166,10 @@ class Evaluation:
         """A phrase that names the evaluated model."""
         return model_name(self.step)
 
+    def num_samples(self, measure: Measure) -> int:
+        """Return the number of completions whose mean is a prompt's value of `measure`."""
+        return max(1, self.num_completions) if measure in ("average", "answered", "cut_off") else 1
+
     def mean(self, measure: Measure) -> float | None:
         """Return the mean of a measure, with equal weight for each evaluation set. Return None if it is unknown."""
         values = self.values[measure]
@@ -266,7 +270,8 @@ class EvaluationPair:
         cut_old, cut_new = self.first.truncated[baseline or measure], self.last.truncated[measure]
         parts = [truncation_gain(after[one] - before[one], cut_old.get(one, 0), cut_new.get(one, 0)) for one in common]
         mean_old, mean_new, part = (source_mean(values, sources, questions) for values in (old, new, parts))
-        difference = selected_interval(paired_difference(new, old, sources, questions), self.num_candidates)
+        num_samples = min(self.first.num_samples(baseline or measure), self.last.num_samples(measure))
+        difference = paired_difference(new, old, sources, questions, num_samples, self.num_candidates)
         return Change(mean_old, mean_new, difference, len(set(questions)), part)
 
     def truncation_caveat(self) -> str:

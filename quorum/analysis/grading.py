@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import Plugin, changed
-from quorum.data.ground_truth.answer_kinds import answer_kind
 from quorum.voting.api import READING
 from quorum.voting.extract import ChainOptions, entry_of
 
@@ -25,6 +24,10 @@ class Grading:
     plugins: tuple[str, ...] = ()
     keeps_source_extractors: bool = True
     """Whether a data set's own extractor still replaces that of `voting`."""
+    max_tokens: int | None = None
+    """The limit above which a stored completion counts as cut off."""
+    answers: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The accepted answers by question hash. They replace a run's own ground truth."""
 
     def applied_to(self, config: RunConfig) -> RunConfig:
         """Return a run's configuration with these ways to read and compare answers, and without reward functions."""
@@ -37,15 +40,13 @@ class Grading:
         return config.with_sources(lambda source: changed(source, {"extractor": None}))
 
 
-def common_grading(configs: Sequence[RunConfig]) -> Grading | None:
-    """Return one grading for runs whose settings grade differently, or None if they already grade alike.
+def common_grading(configs: Sequence[RunConfig]) -> Grading:
+    """Return one way to read and compare the answers of several runs.
 
     The first run's settings apply. If the extractors differ, all of them are tried in turn, because each run may have
     asked for its own answer format.
     """
     first = configs[0]
-    if all(_grading_settings(config) == _grading_settings(first) for config in configs):
-        return None
     plugins = tuple(dict.fromkeys(name for config in configs for name in config.run.plugins))
     if all(_extractors(config) == _extractors(first) for config in configs):
         return Grading(first.voting, plugins)
@@ -61,11 +62,6 @@ def common_grading(configs: Sequence[RunConfig]) -> Grading | None:
 def describe_extractors(config: RunConfig) -> str:
     """Return a text that is equal for runs which read the answers of their evaluations in the same way."""
     return " ".join(dict.fromkeys(extractor.model_dump_json() for extractor in _extractors(config)))
-
-
-def _grading_settings(config: RunConfig) -> tuple[object, ...]:
-    voting = config.voting
-    return describe_extractors(config), voting.equivalence, voting.truncated, answer_kind(voting)
 
 
 def _extractors(config: RunConfig) -> list[Plugin]:

@@ -19,15 +19,15 @@ _Prompts = Annotated[
 ]
 _Count = Annotated[
     int | None,
-    typer.Option(min=1, help="Number of prompts to judge.  [default: 50, or with --page that of the finished review]"),
+    typer.Option(min=1, help="Number of prompts to judge.  [default: that of the run's last review, or else 50]"),
 ]
 _Steps = Annotated[
     list[int] | None,
     typer.Option(
         "--step",
         min=1,
-        help="Compare the model at this training step with the base model. Can be repeated.  [default: the newest "
-        "model, and the kept checkpoints that the run evaluated]",
+        help="Compare the model at this training step with the base model. Can be repeated.  [default: the steps that "
+        "the last review named, or else the exported and the newest model, and the evaluated checkpoints]",
     ),
 ]
 _IncludeTrained = Annotated[
@@ -79,7 +79,7 @@ def review(
     """
     from quorum.orchestration.jobs.client import run_directory
 
-    from ..analysis.report.review_record import finished_count
+    from ..analysis.report.review_record import last_request, store_request
     from ..analysis.review.result import DEFAULT_COUNT
     from ..analysis.review.sheet import INSTRUCTIONS
     from ..offline import review as reviews
@@ -87,15 +87,18 @@ def review(
     if grader and references:
         raise ConfigError("--grader and --references would overwrite each other's judgements. Use only one of them.")
     path = run_directory(run)
-    reopened_count = finished_count(path) if page else None
+    last_count, last_steps = last_request(path, prompts)
+    count = count or last_count or DEFAULT_COUNT
+    steps = steps or last_steps
     opened = reviews.review(
         path,
         prompts=prompts,
-        steps=steps or (),
-        count=count or reopened_count or DEFAULT_COUNT,
+        steps=steps,
+        count=count,
         include_trained=include_trained,
         overrides=overrides or (),
     )
+    store_request(path, prompts, count, steps)
     for note in (*opened.notes, *(opened.read_sheet(read_sheet) if read_sheet else ())):
         print_status(note)
     if references:

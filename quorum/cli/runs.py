@@ -31,8 +31,8 @@ def report(
 
     RUN can also be the URL of a run's copy (run.copy_to). The report is then written to the working directory.
 
-    With two runs, the command only prints how OTHER's exported model compares with RUN's. Both are graded in one way,
-    on the questions that their evaluations share.
+    With two runs, the command only prints how OTHER's exported model compares with RUN's. Both are graded again on
+    the questions that their evaluations share, with one ground truth and the lower of their token limits.
     """
     from quorum.orchestration.jobs.client import run_directory
     from quorum.orchestration.records.store import is_url

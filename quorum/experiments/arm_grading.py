@@ -1,4 +1,4 @@
-"""Decides which of an experiment's finished runs must be graded again before they are compared."""
+"""Chooses how an experiment's finished runs are graded again before they are compared."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .runner import ArmRun
 
 
 def gradings_of(runs: Sequence[ArmRun]) -> dict[str, Grading]:
-    """Return the grading that replaces each run's own, by the run's name. A run whose scores serve is omitted.
+    """Return the grading that replaces each run's own, by the run's name.
 
     Runs that evaluate the same data share one grading.
     """
@@ -23,6 +23,6 @@ def gradings_of(runs: Sequence[ArmRun]) -> dict[str, Grading]:
             by_data[tuple(source.path for source in run.config.evaluation.data)].append(run)
     gradings: dict[str, Grading] = {}
     for alike in by_data.values():
-        if grading := grading_for([RunReader(run.path) for run in alike]):
-            gradings |= dict.fromkeys((run.name for run in alike), grading)
+        grading = grading_for([RunReader(run.path) for run in alike])
+        gradings |= dict.fromkeys((run.name for run in alike), grading)
     return gradings

@@ -22,6 +22,8 @@ class RunScores(NamedTuple):
     values: Mapping[str, float]
     sources: Mapping[str, str]
     questions: Mapping[str, str]
+    num_samples: int = 1
+    """The number of completions whose mean each value is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +77,7 @@ def compare_runs(runs: Sequence[RunScores], baseline: Sequence[RunScores]) -> Co
     table = [[_score_in(own[question], source) for question, source in entries] for own in scores]
     ours, theirs = table[: len(runs)], table[len(runs) :]
     return Comparison(
-        difference=difference_over_seeds(ours, theirs, sources, questions),
+        difference=difference_over_seeds(ours, theirs, sources, questions, min(run.num_samples for run in both)),
         means=[source_mean(row, sources, questions) for row in ours],
         baseline_means=[source_mean(row, sources, questions) for row in theirs],
         num_prompts=len(set(questions)),

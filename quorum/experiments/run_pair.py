@@ -13,7 +13,7 @@ from ..analysis.evaluation import Measure, model_name, read_evaluation
 from ..analysis.rescoring import RescoredRun, grading_for
 from ..analysis.run_questions import evaluated_questions
 from ..errors import ConfigError, DataError
-from ..utils.terminal import format_table
+from ..utils.terminal import format_table, shell_quote
 from .comparison import RunScores, compare_runs
 from .verdicts import TABLE_HEAD, Verdicts
 
@@ -26,22 +26,20 @@ def compare_two_runs(paths: Mapping[str, Path]) -> str:
 
     Raises:
         ConfigError: Both names are the same, or grading needs plug-ins that the user has not approved.
-        DataError: A run is unfinished or has no evaluation, or its ground truth cannot be read.
+        DataError: A run is unfinished or has no evaluation of its model.
     """
     if len(paths) < 2:
         raise ConfigError(f"Cannot compare {next(iter(paths))} with itself. Name two different runs.")
     runs = {name: RunReader(path) for name, path in paths.items()}
     steps = {name: _compared_step(name, run) for name, run in runs.items()}
     notes = [_describe_side(name, run, steps[name]) for name, run in runs.items()]
-    if grading := grading_for(list(runs.values())):
-        for path in paths.values():
-            stored_config(path, (), registries())  # Grading runs the plug-ins, which need the user's approval.
-        runs = {name: RescoredRun(path, grading, [steps[name]]) for name, path in paths.items()}
-        notes.append("The runs were graded differently, so their stored completions were graded again in one way.")
+    for path in paths.values():
+        stored_config(path, (), registries())  # Grading runs the plug-ins, which need the user's approval.
+    grading = grading_for(list(runs.values()))
+    runs = {name: RescoredRun(path, grading, [steps[name]]) for name, path in paths.items()}
     first, second = (run.config for run in runs.values())
     if first.evaluation_completion_tokens != second.evaluation_completion_tokens:
-        limits = f"{first.evaluation_completion_tokens:,} and {second.evaluation_completion_tokens:,}"
-        notes.append(f"Warning: the evaluations had different limits, of {limits} tokens per completion.")
+        notes.append(f"Both were graded with the lower of their limits, {grading.max_tokens:,} tokens per completion.")
     is_sampled_alike = first.evaluation.model_dump(include=_SAMPLING) == second.evaluation.model_dump(include=_SAMPLING)
     titles = list(_MEASURES) if is_sampled_alike and first.evaluation.temperature else ["greedy"]
     baseline, other = runs
@@ -50,7 +48,25 @@ def compare_two_runs(paths: Mapping[str, Path]) -> str:
     verdicts = Verdicts(baseline, {other: {title: one for title, one in found.items() if one is not None}})
     head = ("run", *TABLE_HEAD[1:3], other, baseline, *TABLE_HEAD[5:])
     table = [format_table([head, *rows], of_numbers=True)] if (rows := verdicts.rows()) else []
-    return "\n".join([*verdicts.sentences(), "", *table, *notes])
+    said = verdicts.sentences() if rows else _explain_no_verdict(runs, is_sampled_alike=is_sampled_alike)
+    return "\n".join([*said, "", *table, *notes])
+
+
+def _explain_no_verdict(runs: Mapping[str, RunReader], *, is_sampled_alike: bool) -> list[str]:
+    """Say why two runs cannot be compared, and what the user can do instead."""
+    baseline, other = runs
+    first, second = (shell_quote(run.path) for run in runs.values())
+    problem = f"{other} cannot be compared with {baseline}, because they"
+    if not is_sampled_alike and not all(run.greedy_files() for run in runs.values()):
+        return [
+            f"{problem} sampled their evaluations differently, and one has no greedy answers.",
+            "Score both models with `quorum eval`, and compare those two results.",
+        ]
+    return [
+        f"{problem} share no prompts with ground truth.",
+        f"To judge each against its base model, run `quorum review {first}` and `quorum review {second}`.",
+        f"To read their answers side by side, run `quorum inspect {first} --against {second}`.",
+    ]
 
 
 def _compared_step(name: str, run: RunReader) -> int:
@@ -80,4 +96,7 @@ def _describe_side(name: str, run: RunReader, step: int) -> str:
 
 def _scores(run: RunReader, step: int) -> dict[str, RunScores]:
     evaluation, questions = read_evaluation(run, step), evaluated_questions(run, step)
-    return {title: RunScores(evaluation.values[one], evaluation.sources, questions) for title, one in _MEASURES.items()}
+    return {
+        title: RunScores(evaluation.values[measure], evaluation.sources, questions, evaluation.num_samples(measure))
+        for title, measure in _MEASURES.items()
+    }

@@ -46,6 +46,9 @@ class Verdicts:
         measure, found = next(iter(self.by_arm[arm].items()))
         relation = "not clearly better or worse" if found.outcome == "undecided" else found.outcome
         difference = f"{format_difference(found.difference)} of {measure} accuracy"
+        for name, one in self.by_arm[arm].items():
+            if one.outcome not in (found.outcome, "undecided"):
+                difference += f", but {one.outcome} by {name} accuracy, with {format_difference(one.difference)}"
         coverage = f"The interval covers {found.coverage(arm, self.baseline)}."
         if found.scope == "method":
             return f"{arm} is {relation} than {self.baseline}: {difference}. {coverage}"

@@ -93,6 +93,7 @@ def review(
             "base model's chat template has not changed since training."
         )
     items, notes = _drop_trained(items, source.reader, is_kept=include_trained)
+    is_held_out = not (include_trained and notes)
     if not any(item.answers for item in items):
         notes.append("No completion contains an answer. Check voting.extractor and the limit on completion tokens.")
     if (cut_off := sum(BASE in item.truncated for item in items)) >= MANY_CUT_OFF * len(items):
@@ -101,7 +102,7 @@ def review(
             f"The length limit cut off the base model on {cut_off:,} of the {len(items):,} prompts. To let it finish, "
             f"repeat this command with evaluation.max_completion_tokens={longer}."
         )
-    return Review(path, source.config, items, count, weights, notes)
+    return Review(path, source.config, items, count, weights, notes, is_held_out=is_held_out)
 
 
 def _drop_trained(items: list[Item], reader: RunReader, *, is_kept: bool) -> tuple[list[Item], list[str]]:
@@ -199,7 +200,7 @@ class _AnswerSource:
         if self.reader.info.get("state") == "done" and (self._path / "model").is_dir():
             found[self.reader.judged_step] = self._path / "model"
         found.pop(BASE, None)
-        wanted = sorted(set(steps) or self._default_steps({*kept, last} & set(found)))
+        wanted = sorted(set(steps) or self._default_steps({*kept, last, self.reader.judged_step} & set(found)))
         if not found and self._has_other_answers:
             raise DataError(
                 f"Run {self._path} has no checkpoint or final model that could answer the prompts in "

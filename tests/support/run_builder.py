@@ -16,6 +16,7 @@ from quorum.orchestration.monitoring.audit.audit_scores import PromptScore
 from quorum.orchestration.monitoring.audit.auditor import Auditor
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
+from quorum.orchestration.records.input_record import InputRecord, write_inputs
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
 from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
@@ -54,6 +55,8 @@ def other_training_file(path: Path) -> dict[str, Any]:
     link.parent.mkdir(parents=True, exist_ok=True)
     link.unlink(missing_ok=True)
     link.symlink_to(path.parent / "sums.jsonl")
+    path.mkdir(exist_ok=True)
+    write_inputs(path, InputRecord(num_shared=0))
     return {"train": [{"path": str(link)}]}
 
 

@@ -6,10 +6,12 @@ The schedule follows from counts of tokens, never from timing, so it is fixed be
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from itertools import islice
 from statistics import fmean
 
 from quorum.configs.schema import EvaluationSection, RunConfig
+from quorum.configs.sections import changed
 from quorum.data.model_files import load_tokenizer
 from quorum.types import SamplingSettings
 
@@ -30,6 +32,9 @@ MIN_PROMPTS = 100
 """No evaluation set is reduced below this size, because a loss of 5 points would then be lost in the noise."""
 NUM_COMPLETIONS = 4
 """The completions per held-out prompt. At equal cost, more prompts reduce the noise more than larger groups do."""
+FEW_PROMPTS = 200
+LARGER_GROUPS = range(64, 0, -8)
+"""With fewer than `FEW_PROMPTS` held-out prompts, a run takes the first of these sizes that its budget allows."""
 DECODE_COST, TRAINING_COST = 3, 4
 """The costs of generating a token and of training on it, as multiples of the cost of reading a prompt token."""
 
@@ -38,6 +43,8 @@ def choose_evaluation_size(draft: Draft) -> None:
     if _is_evaluated(draft):
         size = {"evaluation.completions_per_prompt": NUM_COMPLETIONS}
         draft.propose(size, "small groups are enough to compare models")
+        if draft.survey.thinks:
+            draft.propose({"evaluation.greedy": "never"}, "a thinking model is meant to be sampled")
 
 
 def _is_evaluated(draft: Draft) -> bool:
@@ -64,22 +71,37 @@ def choose_evaluation_schedule(draft: Draft) -> None:
     if most < max(sizes):
         reason = f"evaluating all {sum(sizes):,} held-out prompts often enough would take over a quarter of the run"
         draft.propose({"evaluation.max_prompts": most}, reason)
-    if not draft.are_unset("evaluation.every_steps"):
-        return
     limit = draft.config.evaluation.max_prompts
     num_prompts = sum(min(size, limit or size) for size in sizes)
-    count = min(MAX_EVALUATIONS, max(MIN_EVALUATIONS, round(affordable / num_prompts)))
-    first = first_evaluation(num_steps, count)
-    tokens = num_prompts * _token_ratio(config, prompt_tokens)
-    most_evaluations = EVEN_BUDGET / (1 - EVEN_BUDGET) * num_steps / tokens
-    schedule = {"evaluation.doubling_from": first}
-    if interval := even_interval(num_steps, first, most_evaluations):
-        schedule["evaluation.every_steps"] = interval
-    count = _count_evaluations(num_steps, first, interval)
-    work = count * num_prompts * cost
-    reason = f"{count} evaluations of {num_prompts:,} prompts take about {work / (work + num_steps):.0%} of the run"
-    if draft.are_unset("evaluation.doubling_from"):
-        draft.propose(schedule, reason)
+    schedule = {}
+    if draft.are_unset("evaluation.every_steps", "evaluation.doubling_from"):
+        count = min(MAX_EVALUATIONS, max(MIN_EVALUATIONS, round(affordable / num_prompts)))
+        first = schedule["evaluation.doubling_from"] = first_evaluation(num_steps, count)
+        tokens = num_prompts * _token_ratio(config, prompt_tokens)
+        most_evaluations = EVEN_BUDGET / (1 - EVEN_BUDGET) * num_steps / tokens
+        if interval := even_interval(num_steps, first, most_evaluations):
+            schedule["evaluation.every_steps"] = interval
+    count = changed(config, schedule).evaluation.num_scheduled(num_steps - 1) + 2
+
+    def share_of_run(config: RunConfig) -> float:
+        work = count * num_prompts * _prompt_cost(config, prompt_tokens)
+        return work / (work + num_steps)
+
+    if num_prompts < FEW_PROMPTS and not draft.survey.num_shared:
+        _choose_larger_groups(draft, share_of_run)
+    reason = f"{count} evaluations of {num_prompts:,} prompts take about {share_of_run(draft.config):.0%} of the run"
+    draft.propose(schedule, reason)
+
+
+def _choose_larger_groups(draft: Draft, share_of_run: Callable[[RunConfig], float]) -> None:
+    """Spend the rest of the budget on more completions per prompt, because there are no more prompts."""
+    if not draft.config.evaluation.temperature:
+        return
+    for size in LARGER_GROUPS:
+        larger = {"evaluation.completions_per_prompt": size}
+        if share_of_run(changed(draft.config, larger)) <= BUDGET:
+            draft.propose(larger, "more samples show a smaller gain on few held-out prompts")
+            return
 
 
 def even_interval(num_steps: int, first: float, most_evaluations: float) -> float:

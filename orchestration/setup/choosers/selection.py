@@ -56,12 +56,11 @@ def choose_selection(draft: Draft) -> None:
 def _choose_metric(draft: Draft, *, has_signs: bool) -> bool:
     """Choose the measure that ranks the models. Return whether the run has one that it can trust.
 
-    Ground truth selects only if no evaluation prompt is also a training prompt.
+    Ground truth selects only if the evaluation prompts are held out.
     """
     config = draft.config
     is_held_out = not draft.survey.num_shared
-    has_greedy_answers = config.evaluation.greedy != "never" or not config.evaluation.temperature
-    if is_held_out and has_signs and has_greedy_answers:
+    if is_held_out and has_signs:
         draft.propose({METRIC: "auto"}, _WHY_SELECT)
     elif is_held_out and not has_signs and _may_select_by_answers(config):
         draft.propose({METRIC: ACCURACY}, _WHY_ANSWERS)

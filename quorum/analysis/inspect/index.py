@@ -55,6 +55,8 @@ QUICK_STEPS = 200
 QUICK_GROUPS = 30_000
 """A run with more steps or groups than this shows its newest steps while the others are indexed."""
 VERDICTS = {"right": 1, "wrong": 0, "tie": 2, "none": -1}
+_SHOWN_PRECISION = 0.000501
+"""The most by which an agreement differs from the percentage that the list shows."""
 # One cache entry records which prompts of one file contain one search text. It takes one byte per prompt.
 _SEARCH_CACHE_SIZE = 1 << 14
 _SOURCE_COLUMNS = (
@@ -469,12 +471,14 @@ class Selection(BaseModel):
             wanted = parse_steps(self.steps)
             mask &= (steps >= wanted.start) & (steps < wanted.stop)
         if self.low is not None:
-            mask &= agreement >= self.low / 100 - 1e-6
+            mask &= agreement >= self.low / 100 - _SHOWN_PRECISION
         if self.high is not None:
-            mask &= agreement <= self.high / 100 + 1e-6
+            mask &= agreement <= self.high / 100 + _SHOWN_PRECISION
         if self.verdict:
             verdicts = [index.verdict(row) for row in table.select(["step", "group_id", "is_tied"]).to_pylist()]
             mask &= np.array(verdicts, dtype=np.int8) == VERDICTS[self.verdict]
+        if self.verdict == "wrong":  # A group without any answer has no majority answer.
+            mask &= table["distinct"].to_numpy() > 0
         for name, value in {"end_state": self.state, "data_source": self.source, "flipped": self.flipped}.items():
             if value:
                 same = pc.equal(table[name], value == "yes" if name == "flipped" else value)

@@ -209,7 +209,8 @@ def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, f
     links.append(_link(group_url(role, here).replace("group?", "group.json?"), "JSON"))
     visits = "".join(_render_occurrences(run, number, role, here) for number, run in enumerate(runs))
     title = f"Step {shown_steps(step, role)}, group {group_id}"
-    body = f"<p>{' &middot; '.join(links)}</p><h1>{title}</h1>{part}<h2>Other occurrences</h2><ul>{visits}</ul>"
+    heading = f'<h1>{title}</h1><p class="sub" id="role">{_ROLE_NAMES.get(role, role)}</p>'
+    body = f"<p>{' &middot; '.join(links)}</p>{heading}{part}<h2>Other occurrences</h2><ul>{visits}</ul>"
     return document(title, body)
 
 
@@ -217,7 +218,8 @@ def other_run_page(run: RunIndex, role: Role, step: int, group_id: int, first: i
     """Render one prompt's completions in the comparison run. `first` is the number of distinct completions to skip."""
     title = f"{run.name}, step {shown_steps(step, role)}, group {group_id}"
     part = group_part(run.of(role), step, group_id, first, run_number=1)
-    return document(title, f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(title)}</h1>{part}")
+    heading = f'<h1>{escape(title)}</h1><p class="sub" id="role">{_ROLE_NAMES.get(role, role)}</p>'
+    return document(title, f"<p>{_ALL_GROUPS_LINK}</p>{heading}{part}")
 
 
 def _render_occurrences(run: RunIndex, number: int, role: Role, group: Row) -> str:
@@ -298,21 +300,47 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
 
     both = sorted((prompt for prompt in left.rows if prompt in right.rows), key=change)
     start = (chosen.page - 1) * PAGE_SIZE
-    roles = [role.value for role in Role if role is chosen.role or any(role in run.roles for run in runs)]
-    fields = _field("a", 10, left.typed) + _field("b", 10, right.typed)
-    runs_named = "; ".join(f"{number} is {escape(run.name)}" for number, run in enumerate(runs))
+    problems = dict.fromkeys(text for side in (left, right) for text in side.index.problems.values())
+    warnings = "".join(f'<p class="warning">{escape(text)}</p>' for text in problems)
     body = (
         f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>"
-        f'<p class="sub" id="role">{_ROLE_NAMES.get(chosen.role, chosen.role)}</p>{_summary(left, right, both)}'
-        f'<form method="get" action="compare" autocomplete="off">{FORM_MARK}{fields}'
-        f'<input type="hidden" name="sides_of" value="{chosen.role.value}">'
-        f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>{_SCRIPT_TAG}"
-        '<p class="note">Enter each side as RUN or RUN:STEPS, such as 0, 0:7 or 0:10..20. '
-        f"Run numbers: {runs_named}.</p>"
+        f'<p class="sub" id="role">{_ROLE_NAMES.get(chosen.role, chosen.role)}</p>{warnings}'
+        f"{_summary(left, right, both)}{_compare_form(runs, chosen.role, left.typed, right.typed)}"
         f"{html_table(_COMPARE_COLUMNS, (_compare_row(left, right, one) for one in both[start : start + PAGE_SIZE]))}"
         f"{_pagination_links(chosen.page, len(both), url)}"
     )
     return document("Comparison", body)
+
+
+def refused_comparison_page(runs: Sequence[RunIndex], typed: Mapping[str, str], problem: str) -> str:
+    """Render the comparison's form with the values that the user typed, and the reason why they cannot be applied."""
+    role = next((role for role in Role if role.value == typed.get("role")), Role.TRAIN)
+    form = _compare_form(runs, role, typed.get("a", ""), typed.get("b", ""))
+    return document("Invalid comparison", f'<p>{_ALL_GROUPS_LINK}</p><p class="warning">{escape(problem)}</p>{form}')
+
+
+def _compare_form(runs: Sequence[RunIndex], role: Role, a: str, b: str) -> str:
+    """Render the comparison's form, with a note that lists each run's number and steps."""
+    roles = [one.value for one in Role if one is role or any(one in run.roles for run in runs)]
+    named = [f"{number} is {escape(run.name)}" for number, run in enumerate(runs)]
+    steps = " ".join(_describe_steps(run, role) for run in runs)
+    return (
+        f'<form method="get" action="compare" autocomplete="off">{FORM_MARK}{_field("a", 10, a)}{_field("b", 10, b)}'
+        f'<input type="hidden" name="sides_of" value="{role.value}">'
+        f'<input type="hidden" name="sides" value="{escape(a)} {escape(b)}">'
+        f"{_select('role', roles, role.value)}<button>Compare</button></form>{_SCRIPT_TAG}"
+        '<p class="note">Enter each side as RUN or RUN:STEPS, such as 0, 0:7 or 0:10..20. '
+        f"Run numbers: {'; '.join(named)}. {escape(steps)}</p>"
+    )
+
+
+def _describe_steps(run: RunIndex, role: Role) -> str:
+    steps = [shown_steps(step, role) for step in run.of(role).files]
+    if not steps:
+        return f"{run.name} has no such steps."
+    if role not in (Role.EVAL, Role.GREEDY):
+        return f"{run.name} has the steps {steps[0]}..{steps[-1]}."
+    return f"{run.name} has the steps {', '.join(steps)}, and its report describes step {run.compared_steps(role)[1]}."
 
 
 def _default_role(runs: Sequence[RunIndex]) -> Role:
@@ -325,8 +353,10 @@ def _default_sides(runs: Sequence[RunIndex], role: Role) -> dict[str, str]:
     """Return the evaluations that the report compares. For other roles, return both runs or one run's two halves."""
     if role in (Role.EVAL, Role.GREEDY):
         first, last = zip(*(run.compared_steps(role) for run in runs), strict=True)
-        left = last[0] if len(runs) > 1 else first[0]
-        return {"a": f"0:{left}", "b": f"{len(runs) - 1}:{last[-1]}"}
+        if len(runs) > 1:
+            return {"a": f"0:{last[0]}", "b": f"1:{last[1]}"}
+        later = last[0] if last[0] > first[0] else max(runs[0].of(role).files, default=0)  # It exported its start.
+        return {"a": f"0:{first[0]}", "b": f"0:{later}"}
     steps = [*runs[0].of(role).files]
     if len(runs) > 1 or len(steps) < 2:
         return {"a": "0:", "b": f"{len(runs) - 1}:"}

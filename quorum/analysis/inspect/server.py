@@ -31,6 +31,7 @@ from .pages import (
     list_page,
     other_run_page,
     pair_page,
+    refused_comparison_page,
     refused_filters_page,
 )
 from .step_numbers import with_stored_steps
@@ -154,9 +155,9 @@ class InspectServer(LocalServer):
         typed = dict(parse_qsl(parts.query, keep_blank_values=True))
         if parts.path == "/":
             return self._list_page(typed)
-        query = with_stored_steps(typed)
         if parts.path == "/compare":
-            return compare_page(self.runs, query)
+            return self._compare_page(typed)
+        query = with_stored_steps(typed)
         if parts.path == "/pair":
             return pair_page(self.runs, query.get("a", ""), query.get("b", ""))
         if parts.path in ("/group", "/group.json"):
@@ -171,6 +172,15 @@ class InspectServer(LocalServer):
                 return other_run_page(self.runs[1], role, step, group, first)
             return group_page(self.runs, role, step, group, first, query.get("list", ""))
         return None
+
+    def _compare_page(self, typed: dict[str, str]) -> str:
+        """Render the comparison. An invalid value in its form gives the form again."""
+        try:
+            return compare_page(self.runs, with_stored_steps(typed))
+        except (ConfigError, DataError) as error:
+            if "numbers" not in typed:
+                raise
+            raise RefusedForm(refused_comparison_page(self.runs, typed, str(error))) from error
 
     def _list_page(self, typed: dict[str, str]) -> str:
         """Render the list of groups. An invalid value in its form gives the form again."""

@@ -47,7 +47,10 @@ def with_stored_steps(query: Mapping[str, str]) -> dict[str, str]:
     stored = dict(query)
     if stored.pop("numbers", "") != "shown":
         return stored
-    if stored.pop("sides_of", query.get("role")) != query.get("role"):  # The steps belong to another role.
+    has_other_role = stored.pop("sides_of", query.get("role")) != query.get("role")
+    typed_sides = f"{query.get('a')} {query.get('b')}"
+    is_untouched = stored.pop("sides", typed_sides) == typed_sides
+    if has_other_role and is_untouched:  # The form still shows the steps of the other role.
         return {name: value for name, value in stored.items() if name not in ("a", "b")}
     offset = int(query.get("role") in _COUNTED_FROM_ONE)
     if "steps" in query:

@@ -292,8 +292,11 @@ def _accuracy_lines(evaluations: Sequence[Row]) -> list[Series]:
 
 
 def _evaluation_plot(view: RunView) -> str:
-    lines = _accuracy_lines(view.evaluations) if view.evaluations else []
-    lines.append(Series("eval/health", [*view.health], [*view.health.values()]))
+    health = Series("eval/health", [*view.health], [*view.health.values()])
+    if not view.evaluations:
+        note = "This is no measured accuracy. The estimate cannot detect errors that the base model already makes."
+        return card("Label-free estimate (eval/health)", line_chart([health], shown=share, marks=view.changes), note)
+    lines = [*_accuracy_lines(view.evaluations), health]
     note = (
         "Bands are 95% intervals. eval/health estimates avg@n without labels. It is too high if the base "
         "model is systematically wrong."
@@ -338,15 +341,22 @@ def _threshold_section(view: RunView) -> str:
 
 
 def _evaluation_table(view: RunView) -> str:
+    has_greedy = any("greedy_accuracy" in row["macro"] for row in view.evaluations)
+    head = ["after step", "data source", "prompts", "n", *["greedy"] * has_greedy, "avg@n", "maj@n", "pass@n"]
     rows = []
     for evaluation in view.evaluations:
         for name, figures in figures_by_source(evaluation).items():
             k = str(figures["num_completions"])
-            cells = [figures["average_accuracy"], figures["majority_accuracy"], figures["pass_accuracy"][k]]
-            intervals = [migrated_interval(one, figures["num_prompts"]) for one in cells]
-            shown = ["{:.1f}  [{:.1f}, {:.1f}]".format(*(100 * x for x in one)) for one in intervals]
+            cells = [figures.get("greedy_accuracy")] * has_greedy
+            cells += [figures["average_accuracy"], figures["majority_accuracy"], figures["pass_accuracy"][k]]
+            shown = [_format_accuracy(cell, figures["num_prompts"]) if cell else "" for cell in cells]
             rows.append([str(evaluation["step"]), name, f"{figures['num_prompts']:,}", k, *shown])
-    return table(["after step", "data source", "prompts", "n", "avg@n", "maj@n", "pass@n"], rows, {0, 2, 3, 4, 5, 6})
+    return table(head, rows, {0, *range(2, len(head))})
+
+
+def _format_accuracy(stored: Sequence[float], num_prompts: int) -> str:
+    value, low, high = (100 * x for x in migrated_interval(stored, num_prompts))
+    return f"{value:.1f}  [{low:.1f}, {high:.1f}]"
 
 
 def _metric_table(view: RunView) -> str:

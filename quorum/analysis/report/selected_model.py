@@ -12,6 +12,7 @@ from quorum.orchestration.records.selection_record import ACCURACY, Selection, r
 
 from ...utils.terminal import counted, shell_quote
 from ..evaluation import model_name
+from .review_record import is_reviewed
 
 _MEASURES = {
     ACCURACY: "accuracy on the held-out answers",
@@ -38,7 +39,7 @@ def describe_export(run: RunReader) -> list[str]:
 
 
 def _describe_unverified(run: RunReader) -> list[str]:
-    if not run.has_export or is_verified(run, run.judged_step):
+    if not run.has_export or is_verified(run, run.judged_step) or is_reviewed(run.path, run.judged_step):
         return []
     return [UNVERIFIED, f"To check it, run `{review_command(run, shell_quote(run.path))}`."]
 

@@ -11,6 +11,7 @@ from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.export_evidence import review_command
 from quorum.orchestration.records.jsonl import Row
+from quorum.orchestration.setup.evaluation_passes import is_judged_by_samples
 
 from ...utils.terminal import counted, shell_quote
 from ..charts import share
@@ -94,7 +95,11 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     if found is None or (average := found.change("average")) is None:
         said = _describe_uncompared(view)
     else:
-        said = [*_describe_accuracy(found, average), *_describe_same_answer(found), *_describe_answering(found)]
+        said = [
+            *_describe_accuracy(found, average, is_judged_by_samples(view.config)),
+            *_describe_same_answer(found),
+            *_describe_answering(found),
+        ]
         said += _describe_worse_sources(found)
         notes += _missing_greedy_notes(view, found)
     if answer_kind(view.config.voting) is AnswerKind.TEXT:
@@ -148,8 +153,11 @@ def describe_change(before: float, after: float, *, is_clear: bool = True) -> st
     return f"{'rose' if after > before else 'fell'} {span}" if is_clear else f"went {span}, which is within noise"
 
 
-def _describe_accuracy(found: EvaluationPair, average: Change) -> list[str]:
-    """Say whether the model got better or worse. `average` is the change in the accuracy of one sampled answer."""
+def _describe_accuracy(found: EvaluationPair, average: Change, by_samples: bool) -> list[str]:
+    """Say whether the model got better or worse. `average` is the change in the accuracy of one sampled answer.
+
+    A gain counts only with greedy decoding, unless the model is judged `by_samples`.
+    """
     greedy = found.change("greedy")
     changes = {} if greedy is None else {"Greedy": greedy}
     if greedy is None or not (found.first.is_greedy and found.last.is_greedy):
@@ -166,7 +174,8 @@ def _describe_accuracy(found: EvaluationPair, average: Change) -> list[str]:
     if average.direction > 0 and (over := found.change("average", baseline="greedy")) and over.after <= over.before:
         baseline = f"{found.first.model_name} already reached {share(over.before)} with greedy decoding"
         caught_up = [f"Sampling at best caught up with greedy decoding: {baseline}."]
-    if greedy is not None and greedy.direction > 0:
+    deciding = average if by_samples and greedy is None else greedy
+    if deciding is not None and deciding.direction > 0:
         mixed = ["The result is mixed."] if -1 in directions else []
         return [*(cut_off + mixed or ["The model improved."]), *facts]
     if -1 in directions:
@@ -275,7 +284,7 @@ def _describe_uncompared(view: RunView) -> list[str]:
         ]
     scores = f"accuracy on its {scored[step]['eval/num_prompts']:,} {view.prompt_kind} prompts was: "
     scores += _format_scores(view, scored[step])
-    if view.selection is None or max(scored) == step:
+    if view.selection is None or max(scored) == step or step > view.baseline_step:
         return [
             f"There is nothing to compare, because only the evaluation after {step} steps was scored. The {scores}."
         ]
@@ -339,7 +348,7 @@ def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
 
 def _missing_greedy_notes(view: RunView, found: EvaluationPair) -> list[str]:
     missing = [one.model_name for one in (found.first, found.last) if not one.values["greedy"]]
-    if not missing:
+    if not missing or is_judged_by_samples(view.config):
         return []
     return [
         f"The run has no greedy accuracy for {' or '.join(missing)}. To measure it, run "

@@ -71,11 +71,13 @@ class ReviewResult:
     """The number of answers that each judge decided. A judge is "person", "references" or the name of a grader."""
     has_signal: bool = True
     """False if the gradient of every training step was zero."""
+    exported_step: int | None = None
+    """The step of the model that the run has exported, if it has finished."""
 
     @property
     def final(self) -> Comparison:
-        """The comparison for the latest checkpoint in the review."""
-        return self.comparisons[-1]
+        """The comparison for the exported model, or for the latest checkpoint if the review has none for the export."""
+        return next((one for one in self.comparisons if one.step == self.exported_step), self.comparisons[-1])
 
     @property
     def recommended_step(self) -> int:
@@ -84,7 +86,7 @@ class ReviewResult:
         return max(better, default=(0.0, BASE))[1]
 
     def headline(self) -> str:
-        """State the verdict on the latest checkpoint in one sentence."""
+        """State the verdict on the `final` model in one sentence."""
         final, model = self.final, f"model at step {self.final.step} is"
         why = f"greedy accuracy changed by {format_difference(Interval(final.change, final.low, final.high))}"
         if final.verdict != "undecided":
@@ -142,7 +144,7 @@ class ReviewResult:
         return notes
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the result as JSON values. The top-level verdict and change describe the latest checkpoint."""
+        """Return the result as JSON values. The top-level verdict and change describe the `final` model."""
         final = {name: getattr(self.final, name) for name in ("step", "verdict", "change", "low", "high")}
         return final | {"recommended_step": self.recommended_step} | asdict(self)
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig
+from quorum.orchestration.records.export_evidence import MIN_HELD_OUT
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.voting.rewards.reward_calls import Function
 
@@ -35,6 +37,8 @@ class Review:
         count: int,
         weights: Mapping[int, Path | None],
         notes: Sequence[str] = (),
+        *,
+        is_held_out: bool = True,
     ) -> None:
         """Select the prompts to judge, and load the run's stored judgements.
 
@@ -45,9 +49,13 @@ class Review:
             count: the number of prompts to judge.
             weights: the model directory or checkpoint of each reviewed training step, or None if it no longer exists.
             notes: warnings for the user about the prompts.
+            is_held_out: False if the run has trained on any of the prompts.
         """
         self.path, self.config, self.items, self.notes = path, config, items, tuple(notes)
-        self._count, self._weights, self._has_signal = count, weights, not lacks_signal(RunReader(path))
+        run = RunReader(path)
+        self._count, self._weights, self._has_signal = count, weights, not lacks_signal(run)
+        self._is_held_out = is_held_out
+        self._exported_step = run.judged_step if run.has_export else None
         self.selected = select(items, count)
         self.judgements = Judgements(path / JUDGEMENTS_FILE)
 
@@ -98,10 +106,19 @@ class Review:
         """
         self.judgements.refresh()
         result = compare(self.items, self.judgements, self._count, has_signal=self._has_signal)
+        result = replace(result, exported_step=self._exported_step)
         if not result.num_pending:
-            basis = f"The latest review judged {result.num_selected:,} of {result.num_prompts:,} held-out prompts."
-            store_conclusion(self.path, f"{basis} {result.headline()}", self._count)
+            kind = "held-out" if self._is_held_out else "training"
+            basis = f"The latest review judged {result.num_selected:,} of {result.num_prompts:,} {kind} prompts."
+            store_conclusion(self.path, f"{basis} {result.headline()}", self._count, self._verified_steps(result))
         return result
+
+    def _verified_steps(self, result: ReviewResult) -> list[int]:
+        """Return the steps of the models that enough judgements of held-out prompts cover, with the base model's."""
+        if not self._is_held_out or result.num_prompts < MIN_HELD_OUT:
+            return []
+        steps = [one.step for one in result.comparisons if one.num_judged >= min(MIN_HELD_OUT, one.num_changed)]
+        return [BASE, *steps] if steps else []
 
     def recommendation(self, result: ReviewResult) -> str:
         """Say which model `result` recommends, and where to find its weights."""

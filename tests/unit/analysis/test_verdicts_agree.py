@@ -172,5 +172,5 @@ def test_report_counts_few_prompts_and_widens_a_stored_interval_of_zero_width(tm
         row["sources"]["sums"]["average_accuracy"] = [1.0, 1.0, 1.0]
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
     page = write_report(config.run_path).read_text()
-    assert "[100.0, 100.0]" not in page and page.count("100.0  [80.6, 100.0]") == 6
+    assert "[100.0, 100.0]" not in page and page.count("100.0  [80.6, 100.0]") == 8
     assert "was 100% on 2 prompts in the first steps" in page and "rests on only 20 held-out prompts" in page

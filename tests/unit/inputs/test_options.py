@@ -43,7 +43,7 @@ def split(lines, *overrides):
 
 
 def test_copies_of_a_question_stay_on_one_side():
-    lines = ["task", *(text.format(i) for text in ("Add {} + 1", "add  {}+1") for i in range(100))]
+    lines = ["task", *(text.format(i) for text in ("Add {} + 1", "Add  {}+1") for i in range(100))]
     train, held_out = split(lines, "data.train.0.columns.prompt=task")
     assert len(train) == 180 and len(held_out) == len({row % 100 for row in held_out}) == 10
     assert {row % 100 for row in train}.isdisjoint(row % 100 for row in held_out)
@@ -131,8 +131,8 @@ def test_templates_request_for_json_calls_is_not_an_answer_format(model):
 
 def test_single_question_cannot_be_split():
     with pytest.raises(DataError, match=r"evaluation.data=\[\]"):
-        split(["prompt", "a", "A"], "evaluation.data.0.size=1")
-    assert split(["prompt", "a", "A"]) == [[0, 1]]
+        split(["prompt", "a b", "a  b"], "evaluation.data.0.size=1")
+    assert split(["prompt", "a b", "a  b"]) == [[0, 1]]
 
 
 def test_replication_holds_out_a_part_of_the_data_option():

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from quorum.stats import mean_interval, paired_difference, seed_interval, t_quantile
+from scripts.benchmarks import verdict_power
 
 
 @pytest.mark.slow
@@ -73,3 +74,23 @@ def test_t_quantiles_decrease_smoothly_toward_the_normal_quantile() -> None:
     assert t_quantile(31) == pytest.approx(2.0395, abs=5e-4)
     with pytest.raises(ValueError, match="must be at least 1"):
         t_quantile(0)
+
+
+def test_interval_of_a_difference_narrows_as_samples_grow():
+    widths = [paired_difference([0.5] * 60, [0.5] * 60, [""] * 60, num_samples=count).high for count in (1, 4, 64)]
+    assert widths == pytest.approx([0.0447, 0.0374, 0.0348], abs=1e-4)
+
+
+@pytest.mark.slow
+def test_verdict_finds_a_gain_on_sixty_hard_prompts():
+    rates = np.random.default_rng(0).beta(0.4, 0.2, 2000).clip(0.004, 0.996)
+    none, small, large = (
+        verdict_power.simulate(rates, verdict_power.equal_in_log_odds, gain, 40, verdict_power.DOUBLING, 150)
+        for gain in (0, 0.05, 0.1)
+    )
+    assert none.found <= 0.05 and small.found >= 0.5 and large.found >= 0.9
+    for num_samples in (1, 40):
+        assert (
+            verdict_power.simulate(rates, verdict_power.on_hardest_prompts, 0.05, num_samples, (1,), 600).covered
+            >= 0.93
+        )

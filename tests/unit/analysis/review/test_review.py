@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import quorum
+from quorum.analysis.report.report import story
 from quorum.analysis.review import judgements
 from quorum.analysis.review.judgements import Mark
 from quorum.analysis.review.page import ReviewServer
@@ -26,6 +27,7 @@ from quorum.orchestration.records.evaluation_identity import record_evaluation_s
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.selection_record import Selection, write_selection
 from quorum.types import Role
 from quorum.voting.api import Voting
 from scripts.benchmarks import review_coverage
@@ -299,7 +301,11 @@ def test_review_does_not_write_through_a_link_in_an_unapproved_run(tmp_path: Pat
 def test_labels_are_exported_only_on_request_and_with_a_warning(tmp_path: Path, capsys) -> None:
     run, table = greedy_run(tmp_path, changes(gained=2, lost=1, still_wrong=2)), tmp_path / "labels.parquet"
     call(capsys, run, "--references")
-    assert {path.name for path in (run / "review").iterdir()} == {"judgements.jsonl", ".conclusion.json"}
+    assert {path.name for path in (run / "review").iterdir()} == {
+        "judgements.jsonl",
+        ".conclusion.json",
+        ".request.json",
+    }
     assert "no longer held out" in call(capsys, run, "--export-labels", table)[1]
     labels = load_label_table(str(table))
     assert len(labels) == 3 and {labels.get(item.prompt.prompt_id) for item in quorum.review(run).items} == {"7", None}
@@ -321,3 +327,19 @@ def test_default_leaves_out_a_checkpoint_that_was_not_evaluated(tmp_path, monkey
     monkeypatch.setattr("quorum.offline.review.checkpoint_steps", lambda path: [2, 4])
     monkeypatch.setattr("quorum.offline.review.checkpoint_of_step", lambda path, step: (path / str(step), None))
     assert [one.step for one in quorum.review(run).compare().comparisons] == [4]
+
+
+def test_finished_review_verifies_the_export_and_keeps_its_count(tmp_path: Path, capsys) -> None:
+    run = greedy_run(tmp_path, changes(gained=60, same=20))
+    assert "unverified" in story(run)
+    first, _ = call(capsys, run, "--count", 10, "--references")
+    assert first["verdict"] == "better" and call(capsys, run, "--no-page")[0] == first
+    assert "unverified" not in story(run) and "quorum review" not in story(run)
+
+
+def test_review_judges_the_exported_model(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, {0: ["3"] * 20, 2: [RIGHT] * 20, 4: ["4"] * 20})
+    write_selection(run, Selection(step=2, basis="eval/health", candidates=[0, 2, 4], ruled_out={}))
+    opened = reviews.review(run)
+    opened.judge_with_references()
+    assert opened.compare().headline().startswith("The model at step 2 is better")

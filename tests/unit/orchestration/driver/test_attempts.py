@@ -199,7 +199,8 @@ def test_failure_outside_the_learner_saves_a_checkpoint(error: Exception, is_sav
         raise error
 
     loop = SimpleNamespace(train=train, can_checkpoint=True, save=lambda: saved.append(1))
-    attempts: Any = SimpleNamespace(signals=StopSignals(), open=lambda: nullcontext(loop))
+    run_dir = SimpleNamespace(record_final_step=lambda step: None)
+    attempts: Any = SimpleNamespace(signals=StopSignals(), open=lambda: nullcontext(loop), run_dir=run_dir)
     with pytest.raises(type(error)):
         _attempt(attempts)
     assert bool(saved) == is_saved

@@ -78,12 +78,15 @@ def false_gains(num_trials, num_prompts, num_candidates, is_widened=True):
         chances, shape = generator.beta(2, 2, num_prompts), (num_candidates + 1, num_prompts)
         greedy, sampled = generator.binomial(1, chances, shape), generator.binomial(4, chances, shape) / 4
         best = selected(*({GREEDY: g.mean(), SAMPLED: s.mean()} for g, s in zip(greedy, sampled, strict=True)))
-        ends = [Evaluation(step, sources=dict.fromkeys(names, "set")) for step in (0, best or num_candidates)]
+        ends = [
+            Evaluation(step, num_completions=4, sources=dict.fromkeys(names, "set"))
+            for step in (0, best or num_candidates)
+        ]
         for end in ends:
             for measure, scores in (("greedy", greedy), ("average", sampled)):
                 end.values[measure] = dict(zip(names, scores[end.step].tolist(), strict=True))
         pair = EvaluationPair(*ends, num_candidates if is_widened else 1)
-        count += "improved" in " ".join(_describe_accuracy(pair, pair.change("average")))
+        count += "improved" in " ".join(_describe_accuracy(pair, pair.change("average"), by_samples=False))
     return count / num_trials
 
 

@@ -10,6 +10,7 @@ from quorum.errors import ConfigError
 from quorum.offline.label_model import write_labels
 from quorum.orchestration.records.choice_files import append_choices
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.choosers.evaluation_schedule import DECODE_COST, TRAINING_COST
 from quorum.orchestration.setup.choosers.selection import DETECTORS, NEUTRAL_DETECTORS
 from quorum.orchestration.setup.evaluation_passes import needs_greedy_pass
 from quorum.orchestration.setup.machine import Machine
@@ -116,7 +117,7 @@ def test_data_set_with_one_prompt_is_trained_on_beside_a_divided_one(resolved, t
         (["voting.rule=random"], NONE),
         (["voting.rule=format_only"], NONE),
         (["checkpoint.export=last"], NONE),
-        (["evaluation.greedy=never"], ("eval/health", ("stop",), DETECTORS)),
+        (["evaluation.greedy=never"], SELF_REWARD),
     ],
 )
 def test_signs_of_collapse_judge_only_self_reward(resolved, overrides, expected):
@@ -133,7 +134,7 @@ def test_label_table_is_self_reward_only_if_the_base_model_made_it(resolved, tmp
 
 @pytest.mark.parametrize(("labels", "metric"), [("vote", "eval/health"), ("ground_truth", None)])
 def test_answers_of_trained_prompts_never_select(resolved, tmp_path, labels, metric):
-    overlapping = write_prompts(tmp_path / "test.jsonl", range(270, 311))
+    overlapping = write_prompts(tmp_path / "test.jsonl", range(100, 311))
     assert protection(resolved(f"evaluation.data.0.path={overlapping}", f"voting.labels={labels}"))[0] == metric
 
 
@@ -237,7 +238,31 @@ def test_long_run_adds_even_intervals_that_it_can_afford(resolved, num_steps, ba
 
 @pytest.mark.parametrize("num_steps", [120, 200, 400])
 def test_even_intervals_keep_evaluations_under_a_tenth_of_the_tokens(resolved, num_steps):
-    sizes = ["rollout.prompts_per_step=16", "rollout.completions_per_prompt=8"]
+    sizes = ["rollout.prompts_per_step=16", "rollout.completions_per_prompt=8", "evaluation.completions_per_prompt=4"]
     evaluation = resolved(f"run.num_steps={num_steps}", *sizes).evaluation
     evaluated = (evaluation.num_scheduled(num_steps - 1) + 2) * 30 * (evaluation.completions_per_prompt + 1)
     assert evaluation.every_steps and evaluated < (evaluated + num_steps * 16 * 8) / 10
+
+
+def test_answers_for_some_training_prompts_are_held_out(resolved, tmp_path):
+    answered = write_prompts(tmp_path / "answered.jsonl", range(0, 300, 9))
+    config = resolved(f"evaluation.data.0.path={answered}")
+    assert len(config.data.train[0].held_out.excluded_ids) == 34 and protection(config) == SELF_REWARD
+
+
+@pytest.mark.parametrize(("rows", "part", "metric"), [(300, "held_out", "auto"), (15, "all", "eval/health")])
+def test_tiny_evaluation_file_keeps_the_stop_and_the_selection(resolved, tmp_path, rows, part, metric):
+    config = resolved(f"evaluation.data.0.path={write_prompts(tmp_path / 'tiny.jsonl', range(400, 404))}", rows=rows)
+    assert [source.part for source in config.evaluation.data] == ["all", part]
+    assert protection(config) == (metric, ("stop",), DETECTORS)
+
+
+def test_thinking_model_spends_its_budget_on_samples_of_few_prompts(resolved, tmp_path):
+    exam = write_prompts(tmp_path / "exam.jsonl", range(400, 460))
+    words = ["rollout.prompts_per_step=64", "rollout.completions_per_prompt=16", "run.num_steps=25"]
+    config = resolved(f"evaluation.data.0.path={exam}", 'data.chat_template="{{ messages[0].content }}<think>"', *words)
+    evaluation = config.evaluation
+    assert (evaluation.greedy, evaluation.completions_per_prompt) == ("never", 40)
+    evaluated = (evaluation.num_scheduled(24) + 2) * 60 * 40 * DECODE_COST
+    assert evaluated <= (evaluated + 25 * 64 * 16 * (DECODE_COST + TRAINING_COST)) / 4
+    assert protection(config) == SELF_REWARD

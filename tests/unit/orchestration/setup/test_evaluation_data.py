@@ -10,6 +10,7 @@ from quorum.configs.schema import DataSource
 from quorum.data.ground_truth.references import load_references
 from quorum.data.model_files import load_tokenizer
 from quorum.data.sources.rows import read_rows
+from quorum.data.sources.splits import FOR_SCORING, FOR_SELECTION, with_evaluated_split
 from quorum.errors import DataError
 from quorum.offline.evaluate_model import config_for
 from quorum.orchestration.records.run_config import stored_config
@@ -38,7 +39,7 @@ def sums(numbers, form="{} + 1"):
 
 
 def save(name, rows):
-    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
     Path(name).write_text("".join(json.dumps(row) + "\n" for row in rows))
     return name
 
@@ -179,7 +180,8 @@ def test_evaluation_gets_the_training_format_unless_it_has_its_own():
 
     own = save("own.jsonl", [chat(number, "Add.") for number in range(20)])
     test = save("test.jsonl", [{"prompt": "50 + 1"}, chat(51, "Sum.")])
-    train, held_out = prompts_of(resolved([own], f"evaluation.data.0.path={test}", "data.train.0.prompt_suffix=' Go.'"))
+    words = [f"evaluation.data.0.path={test}", "data.train.0.prompt_suffix=' Go.'", "checkpoint.export=last"]
+    train, held_out = prompts_of(resolved([own], *words))
     trained = train.prompts[0].text
     assert trained.startswith("Add.") and trained.endswith(" Go.<think>")
     assert list(held_out.column("text")) == [
@@ -192,7 +194,7 @@ def test_evaluation_gets_the_training_format_unless_it_has_its_own():
     ("rows", "num_questions"),
     [
         (
-            [("Be kind.", "Add 2 + 3"), ("Be brief.", "add 2+3"), ("Be kind.", "Sort 1 23"), ("Be kind.", "Sort 12 3")],
+            [("Be kind.", "Add 2 + 3"), ("Be brief.", "Add 2+3"), ("Be kind.", "Sort 1 23"), ("Be kind.", "Sort 12 3")],
             3,
         ),
         ([("A passage.", "Summarize it."), ("Another passage.", "Summarize it.")], 2),
@@ -210,3 +212,48 @@ def test_damaged_latex_blocks_ground_truth_only_in_the_cell_that_is_used():
     assert len(load_references([DataSource(path=save("unused.jsonl", rows))])) == 3
     with pytest.raises(DataError, match="'solution' has a control character"):
         load_references([DataSource(path=save("used.jsonl", [row | {"answer": None} for row in rows]))])
+
+
+def test_questions_that_differ_in_case_or_indentation_are_all_used():
+    forms = ["for x in {}:\n  y\nz", "for x in {}:\n  y\n  z", "for X in {}:\n  y\nz"]
+    train, held_out = prompts_of(resolved([save("own.jsonl", [row for one in forms for row in sums(range(40), one)])]))
+    assert (len(train.prompts), len(held_out.prompts), train.count_shared(held_out)) == (108, 12, 0)
+
+
+def test_split_of_the_last_release_keeps_the_variants_of_its_questions_out_of_training():
+    rows = [*sums(range(60), "Add {}"), *sums(range(60), "add {}")]
+    run = stored(resolved([save("own.jsonl", rows)]))
+    record = json.loads((run / "split.json").read_text())
+    del record["held_out"][0]["excludes_variants"]
+    del record["held_out"][0]["prompt_ids"][6:]  # That release evaluated only the first spelling.
+    (run / "split.json").write_text(json.dumps(record))
+    for _ in range(2):
+        assert [len(one.prompts) for one in prompts_of(stored_config(run))] == [108, 6]
+        write_split_record(run, stored_config(run))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "kinds", "chosen"),
+    [
+        (["dev-00000-of-00001", "validation-00000-of-00001", "test-00000-of-00001"], FOR_SELECTION, [1]),
+        (["data/test-00000-of-00002", "data/test-00001-of-00002", "data/train-00000-of-00001"], FOR_SELECTION, [0, 1]),
+        (["val", "test/a/rows", "test/b/rows"], FOR_SCORING, [1, 2]),
+        (["test", "test_hard"], FOR_SCORING, [0]),
+        (["val", "test/a/rows", "test/b/rows"], FOR_SELECTION, None),
+        (["test_easy", "test_hard"], FOR_SCORING, None),
+        (["algebra/test", "all/test"], FOR_SCORING, None),
+    ],
+)
+def test_folder_gives_one_split_or_is_refused(names, kinds, chosen):
+    for index, name in enumerate(names):
+        save(f"set/{name}.jsonl", sums(range(2**index)))
+    if chosen is None:
+        with pytest.raises(DataError, match="cannot tell which files form"):
+            with_evaluated_split(DataSource(path="set"), kinds)
+    else:
+        assert num_rows(with_evaluated_split(DataSource(path="set"), kinds)) == sum(2**index for index in chosen)
+
+
+def test_val_is_preferred_to_dev():
+    assert with_evaluated_split(DataSource(path=container("json", ["dev", "val"])), FOR_SELECTION).split == "val"

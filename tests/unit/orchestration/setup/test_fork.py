@@ -8,14 +8,19 @@ from pathlib import Path
 import pytest
 
 from quorum.errors import ConfigError, DataError
+from quorum.orchestration.driver.pilot import is_pilot_due
 from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint
 from quorum.orchestration.records.fork_record import read_fork
+from quorum.orchestration.records.group_log import GroupLogWriter
+from quorum.orchestration.records.group_table import StepRecord
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.stretches import read_stretches
 from quorum.orchestration.setup.checked_run import check_run
+from quorum.types import Role
+from tests.support.builders import make_completion, make_group
 from tests.support.checkpoints import checkpoints, save, state
 from tests.support.started_runs import MODEL, begin, write_prompts
 
@@ -80,9 +85,10 @@ def test_other_prompts_leave_out_the_parents_held_out_questions(parent, name):
     write_prompts(Path(name), range(400))
     words = ["run.dir=new", f"data.train.0.path={name}", "run.num_epochs=1"]
     for run in (begin(None, *words, resume=CHECKPOINT), begin(None, resume=NEW)):
-        assert questions(run.checked.evaluation) == held_out
-        assert len(run.checked.train.prompts) == 400 - 30 and not questions(run.checked.train) & held_out
-        assert run.config.run.num_steps == 4 + 93
+        assert questions(run.checked.evaluation) > held_out and len(run.checked.evaluation.prompts) == 40
+        assert len(run.checked.train.prompts) == 400 - 40 and not questions(run.checked.train) & held_out
+        assert run.config.run.num_steps == 4 + 90
+    assert checkpoint_steps(NEW) == [4] and is_pilot_due(run.config)
     assert read_fork(NEW).first_group_id == state(4).next_group_id
     write_prompts(Path("r.jsonl"), range(500))
     with pytest.raises(ConfigError, match="A fork keeps the optimizer"):
@@ -109,3 +115,37 @@ def test_refused_fork_leaves_nothing_behind(checkpoint, words, message):
     with pytest.raises((ConfigError, DataError), match=message) as refusal:
         check_run(None, words, checkpoint)
     assert ".tmp" not in str(refusal.value) and set(Path().rglob("*")) == before
+
+
+@pytest.mark.parametrize("num_digits", [32, 20], ids=["today", "0.10"])
+def test_questions_that_an_ancestor_trained_on_are_never_held_out(parent, num_digits):
+    trained = [replace(one, question_hash=one.question_hash[:num_digits]) for one in parent.checked.train.prompts]
+    groups = [make_group([make_completion(0, [5])], group_id=at, prompt=one) for at, one in enumerate(trained)]
+    groups = [replace(group, question_hash=one.question_hash) for group, one in zip(groups, trained, strict=True)]
+    GroupLogWriter(str(RUN), 0).close_step(0, 0, Role.TRAIN, [StepRecord(one.key, None) for one in groups], *groups)
+    write_prompts(Path("q.jsonl"), range(1000, 1200))
+    begin(None, "run.dir=new", "data.train.0.path=q.jsonl", resume=CHECKPOINT)
+    checkpoint = "new/checkpoints/step-000004"
+
+    run = check_run(None, ["run.dir=third", "data.train=[{path: p.jsonl, seed: 1}]"], checkpoint)
+    assert questions(run.checked.evaluation) == questions(parent.checked.evaluation) and not run.checked.num_shared
+    run = check_run(None, ["run.dir=third", "evaluation.data=[{path: p.jsonl}]"], checkpoint)
+    assert run.checked.num_shared == 270 and run.config.checkpoint.best_metric == "eval/health"
+
+
+def test_copy_of_the_parents_file_is_no_other_data():
+    write_prompts(Path("copy/p.jsonl"), range(300))
+    begin(None, "run.dir=new", "data.train.0.path=copy/p.jsonl", resume=CHECKPOINT)
+    assert not read_stretches(NEW) and checkpoint_steps(NEW) == [2, 4]
+
+
+@pytest.mark.parametrize(
+    ("source", "words", "resume"),
+    [(None, [], RUN), (None, ["run.dir=new"], CHECKPOINT), ("run/config.yaml", ["run.dir=new", "run.copy_to="], None)],
+    ids=["resume", "fork", "new run"],
+)
+def test_tiny_evaluation_file_joins_the_held_out_part(source, words, resume):
+    write_prompts(Path("tiny.jsonl"), range(400, 403))
+    run = check_run(source, [*words, "evaluation.data.0.path=tiny.jsonl"], resume)
+    assert len(run.checked.evaluation.prompts) == 3 + 30 and not run.checked.num_shared
+    assert run.config.selects_model and run.config.guard.on_alarm == ("stop",)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from dataclasses import replace
 from itertools import pairwise
@@ -107,6 +108,16 @@ def test_table_of_the_first_release_follows_the_questions_stored_beside_it(tmp_p
 
 def test_table_with_the_hashes_of_an_earlier_release_follows_its_questions() -> None:
     hashes = [earlier_question_hash([("user", f"Double {number}.")]) for number in NUMBERS]
+    rows = [
+        {"prompt_id": f"row {number}", "label": str(number), "agreement": number / 100, "question_hash": question_hash}
+        for number, question_hash in zip(NUMBERS, hashes, strict=True)
+    ]
+    write_labels(Path("labels.parquet"), rows, {})
+    assert labels_of([44, 55, 11], OTHER_SUFFIX) == [44, None, 11]
+
+
+def test_table_whose_hashes_ignore_case_follows_its_questions() -> None:
+    hashes = [hashlib.blake2b(f"'double {number}.'".encode(), digest_size=10).hexdigest() for number in NUMBERS]
     rows = [
         {"prompt_id": f"row {number}", "label": str(number), "agreement": number / 100, "question_hash": question_hash}
         for number, question_hash in zip(NUMBERS, hashes, strict=True)

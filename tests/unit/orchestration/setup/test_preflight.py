@@ -39,7 +39,7 @@ def prompts(*texts: str, dropped: int = 0) -> PromptSet:
 
 def test_notes_report_long_prompts_and_train_eval_overlap() -> None:
     assert prompt_notes(prompts("a", "b"), prompts("c")) == prompt_notes(prompts("a"), None) == []
-    long, shared = prompt_notes(prompts("a", "b", dropped=1200), prompts("b", "c", "a"))
+    long, shared = prompt_notes(prompts("a", "b", dropped=1200), prompts("b", "c", "a"), num_shared=2)
     assert long == "1,200 training prompts are longer than data.max_prompt_tokens and are skipped."
     assert shared.startswith("2 of 3 evaluation prompts are also training prompts")
 

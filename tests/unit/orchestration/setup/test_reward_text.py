@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorum.configs.load import load_config
+from quorum.configs.load import dump_config, load_config
 from quorum.orchestration.driver.export_model import write_model
 from quorum.orchestration.setup.reward_text import describe_run
 
@@ -31,6 +31,7 @@ def test_description_follows_the_labels_and_rewards(tmp_path, words, expected):
 
 def test_model_card_of_a_run_on_ground_truth_says_so(tmp_path):
     config = load_config("demo", ["voting.labels=ground_truth", f"run.dir={tmp_path}"])
+    (tmp_path / "config.yaml").write_text(dump_config(config))
     learner = SimpleNamespace(export=lambda folder: shutil.copytree(config.model.path, folder))
     write_model(learner, tmp_path, config, 1)
     card = (tmp_path / "model/README.md").read_text()
