@@ -46,6 +46,6 @@ def with_evaluated_split(config: RunConfig, evaluations: Iterable[GroupFile]) ->
         prompts = HeldOutPrompts()
         if parts := held_out_parts(config, source):
             id_column = resolved(config.evaluation.data[parts[0]]).columns.id
-            prompts = HeldOutPrompts(names[parts[0]], id_column, tuple(sorted(evaluated)))
+            prompts = HeldOutPrompts(names[parts[0]], id_column, tuple(sorted(evaluated)), excludes_variants=True)
         held_out.append(prompts)
     return with_held_out(config, held_out)

@@ -28,7 +28,7 @@ def with_holdout(config: RunConfig, *, assumes_data: bool = False) -> RunConfig:
     if config.run.mode != "train" or has_part or not needs_evaluation_data(config):
         return config
     counts = [len(held_out_keys(source)) or (MIN_HELD_OUT if assumes_data else 0) for source in sources]
-    if sum(counts) + _count_questions(config.evaluation.data) < MIN_HELD_OUT:
+    if sum(counts) < MIN_HELD_OUT:
         return watching_training_prompts(config, may_load_functions=not assumes_data)
     pairs = zip(sources, counts, strict=True)
     trained = tuple(changed(source, {"part": "train"}) if count else source for source, count in pairs)

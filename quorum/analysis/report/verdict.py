@@ -107,6 +107,8 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             "Accuracy says little about free text, because it counts only answers that match the ground truth in full. "
             "Judge the run by the similarity to the ground truth (eval/reference_similarity)."
         )
+    if view.evaluations[0]["step"] == 0 < view.baseline_step:
+        notes.append(f"Before the parent's training, the accuracy was: {_format_scores(view, view.evaluations[0])}.")
     notes += left_out_notes(view.evaluations[-1].get("num_unusable_references", 0))
     if has_earlier_tie_rule(view):
         notes.append(

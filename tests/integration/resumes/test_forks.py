@@ -49,7 +49,8 @@ def test_forks_continue_their_parent_and_leave_it_unchanged(tmp_path: Path) -> N
     decay = RunReader(other).config.learner.betas[1] ** 2
     assert int(end["step"]) == 4 and start["exp_avg_sq"].sum() > 0
     assert (end["exp_avg_sq"] >= 0.999 * decay * start["exp_avg_sq"]).all()
-    assert RunReader(other).series("eval/average_accuracy")[0] == accuracy[0]
+    own_accuracy = RunReader(other).series("eval/average_accuracy")
+    assert [*own_accuracy] == [2, 4] and own_accuracy[2] == accuracy[2]
     for name in ("run.log", "report.html", "model/README.md"):
         text = (other / name).read_text()
         assert f"parent (run {RunReader(parent).info['run_id']}) after 2 steps" in text

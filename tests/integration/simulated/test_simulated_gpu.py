@@ -171,6 +171,7 @@ def test_auto_finishes_without_overrides(tmp_path, model, name, mib, num_gpus, h
     node = GpuNode(name, mib << 20, num_gpus, shape_of(model), host_gb * 1e9, capability)
     inputs = ("run.", "model.", "data.", "evaluation.data", "report.")
     words = [word for word in overrides_for(tmp_path, load_config("srt"), model) if word.startswith(inputs)]
+    words.append("checkpoint.export=last")  # The simulated answers are random, so they could look like a collapse.
     if "Qwen3" in model:
         (tmp_path / "model/chat_template.jinja").write_text("{{ messages[-1].content }}<think>")
     with node.running():
@@ -190,8 +191,9 @@ def train_mixture(folder: Path, model: str, num_gpus: int, host_gb: float, *over
     node = node_of(model, "h100", num_gpus, host_bytes=host_gb * 1e9, gpus_per_host=8)
     inputs = ("run.", "model.", "data.", "evaluation.data", "report.")
     words = [word for word in overrides_for(folder, load_config("srt"), model) if word.startswith(inputs)]
+    words += ["checkpoint.export=last", f"cluster.num_gpus={num_gpus}", *overrides]
     with node.running():
-        assert train(DEFAULTS, [*words, f"cluster.num_gpus={num_gpus}", *overrides], live=False).num_steps == NUM_STEPS
+        assert train(DEFAULTS, words, live=False).num_steps == NUM_STEPS
     return node
 
 

@@ -81,6 +81,7 @@ def test_fork_is_compared_with_its_starting_point_and_counts_only_its_own_time(t
     write_record(config.run_path / "fork.json", ForkRecord(parent="gone", parent_id="a", step=2, incarnation=0))
     text = summary(config)
     assert "There is no clear change in accuracy. Greedy accuracy went from 95% to 100%" in text
+    assert "Before the parent's training, the accuracy was: greedy 10%" in text
     assert "the fork's own steps took 10 s" in text and figures(config)["greedy_before"] == 0.95
 
 
