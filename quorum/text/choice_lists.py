@@ -38,6 +38,7 @@ r"""Matches a possible label, such as "A. ", "(b)", "Б) ", "②" or `\textbf{(C
 _ADJOINING_TEXT = re.compile(r"(?![A-Za-z]\.)[\w$\\(-]|[^\x00-\x7f]")
 """Matches the start of a choice that follows its label without a space. "A.M." has no label."""
 _SENTENCE_END = re.compile(r"[.?:。？]\Z")
+_QUESTION_MARK = re.compile("[?？؟]")
 _LATEX_SPACE = re.compile(r"\\(?:q?quad| )")
 
 
@@ -53,7 +54,8 @@ def listed_choices(question: str) -> dict[str, str]:
     """Return the texts of a question's last list of choices by their labels, or an empty dictionary if it has none.
 
     Labels are in upper case, and numbers have ASCII digits. Letters and circled numbers are preferred to plain
-    numbers, which also count statements and instructions. Numbered sentences are no choices.
+    numbers, which also count statements and instructions. Numbered sentences are no choices, and neither are numbered
+    quantities that precede the question.
 
     Example:
         >>> listed_choices("Which is a bird? (a) trout (b) wren"), listed_choices("① trout ② wren")
@@ -72,8 +74,12 @@ def listed_choices(question: str) -> dict[str, str]:
         end = labels[place + 1].start if place + 1 < len(labels) else None
         line = question[label.end : end].lstrip().partition("\n")[0]
         choices[label.name] = _LATEX_SPACE.sub(" ", line).removesuffix("**").strip("$,;，； \t\r")
-    are_steps = "1" in choices and not labels[0].is_circled and all(map(_SENTENCE_END.search, choices.values()))
-    return {} if are_steps else choices
+    if "1" not in choices or labels[0].is_circled:
+        return choices
+    are_steps = all(map(_SENTENCE_END.search, choices.values()))
+    is_asked_later = _QUESTION_MARK.search(question, labels[-1].end) is not None
+    are_given = is_asked_later and any(map(str.isdigit, "".join(choices.values())))
+    return {} if are_steps or are_given else choices
 
 
 def standard_label(label: str) -> str:

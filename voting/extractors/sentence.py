@@ -107,6 +107,8 @@ _ENGLISH_NAMES = re.compile(r"\b(?:IST|DAS)\b|(?<=\w )Das\b|(?<=M[rs]\. )Das\b")
 """Matches abbreviations and names that are spelled like a word of such a language."""
 _SENTENCE_CHARACTERS = 1000
 """This many characters at the end of a text are read to interpret an ambiguous scale word."""
+_SIGN_WORD = re.compile(r"(?i)(?:\A|(?:\bis|\bequals|[=:]) )(?:negative|minus) \Z")
+"""Matches a sign in words at the start of a value, unlike in "5 minus 3" or "tested negative 3 times"."""
 _CURRENCY = re.compile(r"\\?[$€£¥₹]\s?")
 _SMALL = (
     "zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen "
@@ -281,7 +283,10 @@ def read_clause(text: str) -> Clause:
         if not found.lastgroup or _QUANTITY.fullmatch(found[0]):
             below_zero = BELOW_ZERO.match(found.string, found.end())
             number = _plain(found[0])
-            values.append(as_negative(f"{number} {below_zero[1]}") if below_zero else number)
+            if _SIGN_WORD.search(found.string, max(0, found.start() - _CONTEXT_CHARACTERS), found.start()):
+                values.append("-" + number.removeprefix("-"))
+            else:
+                values.append(as_negative(f"{number} {below_zero[1]}") if below_zero else number)
         elif is_product(found[0]):  # "2mn" may be a product or two million, so it stays as written.
             values.append(found[0])
         elif (has_english_word and _SHORT_WORD.fullmatch(found[0])) or _has_false_scale(found, text):

@@ -13,7 +13,11 @@ from .boxed import extract_boxed, last_match
 from .reply import after_thinking
 from .stated import read_value
 
-_PLURAL = re.compile(r"(?i)\b(?:answer|option|choice|statement)s[*_ ]*(?:are\b:?|:)|故[选選]|答案")
+_PLURAL = re.compile(
+    r"(?im)(?:(?:^[#*_ ]*+|\b(?:the|my|final) )answer|\b(?:correct|right|true) (?:answer|option|choice|statement))s"
+    r"[*_ ]*(?:are\b:?|:)|故[选選]|答案"
+)
+"""Matches "the answers are" or "correct options:". A plain "Options:" only repeats the question's list."""
 _BULLET = re.compile(r"\A[\s*_>]*(?:[-•] )?")
 _SENTENCE_END = re.compile(r"[.!](?= |\Z)|。|\Z")
 _MAX_SENTENCES = 12

@@ -77,6 +77,12 @@ def judge() -> Iterator[Judge]:
         ("Answer: A, C\nNo, the answer is B.", "B"),
         ("<think>Answer: A, C</think>Answer: A", "A"),
         ("The answer is A or C.", None),
+        ("Correct options: A, C", "A, C"),
+        ("**Answers:** A, C", "A, C"),
+        ("Options:\nA. whale\nB. trout\nC. bat\nD. wren\n\nThe correct one is **C**.", "C"),
+        ("The options are:\nA) whale\nB) trout\nC) bat\nD) wren\nI am not sure", None),
+        ("The possible answers are A and C. Bats fly, so I choose **C**", "C"),
+        ("The remaining options are A and C.\n\nC", "C"),
         (r"\boxed{C, A, D, B}", "C, A, D, B"),
     ],
 )
@@ -117,6 +123,7 @@ def test_label_and_text_are_one_answer_in_any_numbering(judge: Judge, prompt: st
         "Join (0, 1) and (3, 2) by a line.",
         "1.5 or\n2.5?",
         "1. Add.\n2. Sort.",
+        "Tom buys:\n1. 3 apples\n2. 4 pears\n3. 5 figs\nHow many more figs than apples?",
     ],
 )
 def test_formulas_and_abbreviations_are_no_choices(question: str) -> None:
@@ -280,6 +287,21 @@ def test_single_value_joins_the_most_frequent_answer_that_ends_in_it(judge: Judg
     ],
 )
 def test_unit_does_not_hide_a_part(text: str, answer: str) -> None:
+    assert make_extractor(Plugin(name="auto"))(text) == answer
+
+
+@pytest.mark.parametrize(
+    ("text", "answer"),
+    [
+        ("The answer is negative 3.", "-3"),
+        ("It is minus 2.5.", "-2.5"),
+        ("Answer: negative 3 degrees", "-3"),
+        ("The answer is 5 minus 3.", "5 minus 3"),
+        ("So 5 minus 3 is 2.", "2"),
+        ("She tested negative 3 times.", "3"),
+    ],
+)
+def test_sign_in_words_is_extracted(text: str, answer: str) -> None:
     assert make_extractor(Plugin(name="auto"))(text) == answer
 
 
