@@ -56,7 +56,7 @@ class GroundTruth:
         if (is_equal := compare_literals([self.text, answer]).get((0, 1))) is not None:
             return is_equal
         if self._is_literal:
-            return unquoted(self.text) == answer
+            return (content := unquoted(self.text)) is not None and _standard_form(content) == _standard_form(answer)
         if is_literal(answer):
             return (content := unquoted(answer)) is not None and self.matches(content)
         if matches_ground_truth(self.text, answer):

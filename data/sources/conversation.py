@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from quorum.errors import DataError
+from quorum.text.template_reasoning import REASONING_FIELDS
 from quorum.types import Message
 
 _KEYS = (("role", "content"), ("from", "value"))
@@ -129,7 +130,7 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_continued
     is_record = is_record or any(isinstance(turn, Mapping) and "from" in turn for turn in value)
     messages, begun = [_message(turn, where) for turn in value], ""
     if messages and _begins_answer(messages[-1], is_record=is_record, is_continued=is_continued):
-        begun = messages.pop().content
+        begun = _prefill_of(messages.pop(), where)
     kept = list(messages)
     while is_record and kept and kept[-1].role == "assistant":
         kept.pop()
@@ -169,6 +170,17 @@ def _begins_answer(last: Message, *, is_record: bool, is_continued: bool) -> boo
         return False
     opens_reasoning = not is_record and _OPENS_REASONING.search(last.content)
     return bool(is_continued or opens_reasoning or ONE_TAG.fullmatch(last.content))
+
+
+def _prefill_of(last: Message, where: str) -> str:
+    """Return the text of the turn that the model continues. Raises DataError if its reasoning would be lost."""
+    fields = last.fields if isinstance(last, DetailedMessage) else {}
+    if name := next((name for name in REASONING_FIELDS if name in fields), None):
+        raise DataError(
+            f"{where}: the final assistant turn has the field {name!r}, but only its content can be prefilled. "
+            "Move the reasoning into content with the model's tags, such as <think>, or remove the field."
+        )
+    return last.content
 
 
 def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:

@@ -39,6 +39,9 @@ _ADJOINING_TEXT = re.compile(r"(?![A-Za-z]\.)[\w$\\(-]|[^\x00-\x7f]")
 """Matches the start of a choice that follows its label without a space. "A.M." has no label."""
 _SENTENCE_END = re.compile(r"[.?:。？]\Z")
 _QUESTION_MARK = re.compile("[?？؟]")
+_QUANTITY = re.compile(r"\d [^\W\d_]{2}|[^\W\d_]{2}:? [$€£]?\d")
+"""Matches a number beside a word, as in "3 apples" or "Rent: $500"."""
+_NEXT_SENTENCE = re.compile(r"\S(?:[ \t\r]*+\n|\. )\s*+\S")
 _LATEX_SPACE = re.compile(r"\\(?:q?quad| )")
 
 
@@ -79,7 +82,9 @@ def listed_choices(question: str) -> dict[str, str]:
     are_steps = all(map(_SENTENCE_END.search, choices.values()))
     is_asked_later = _QUESTION_MARK.search(question, labels[-1].end) is not None
     are_given = is_asked_later and any(map(str.isdigit, "".join(choices.values())))
-    return {} if are_steps or are_given else choices
+    is_task_later = not _QUESTION_MARK.search(question) and _NEXT_SENTENCE.search(question, labels[-1].end)
+    are_quantities = is_task_later and all(map(_QUANTITY.search, choices.values()))
+    return {} if are_steps or are_given or are_quantities else choices
 
 
 def standard_label(label: str) -> str:

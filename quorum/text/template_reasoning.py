@@ -15,7 +15,7 @@ from typing import Any
 from .reasoning import MARKERS, split_reasoning
 
 _ASKED, _REASONED, _ANSWERED = "quorumasks", "quorumreasons", "quorumanswers"
-_FIELDS = ("reasoning_content", "reasoning", "thinking", "thought")
+REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking", "thought")
 """The fields of an assistant's turn from which templates read its reasoning."""
 _OPEN, _CLOSE = "<think>", "</think>"
 
@@ -111,7 +111,7 @@ def _format_of_schema(tokenizer: Any, between: str, after: str) -> ReasoningForm
     from transformers.utils.chat_parsing.response_templates import load_response_template
 
     fields = load_response_template(schema).fields
-    reasoning = next((fields[name] for name in _FIELDS if name in fields), None)
+    reasoning = next((fields[name] for name in REASONING_FIELDS if name in fields), None)
     if reasoning is None or reasoning.close_re is None:
         return None
     if any(reasoning.close_re.search(marker) for marker in MARKERS.values()):
@@ -152,7 +152,7 @@ def _render_answer(tokenizer: Any, template: str | None) -> tuple[str, str]:
 @lru_cache(maxsize=8)
 def _test_turn(tokenizer: Any, template: str | None) -> _Turn | None:
     """Render an answer with reasoning. Return None if the template shows no reasoning."""
-    for field in _FIELDS:
+    for field in REASONING_FIELDS:
         text = _render(tokenizer, template, {"role": "assistant", "content": _ANSWERED, field: _REASONED})
         is_raw_record = re.search(f"""["']{field}["']""", text) is not None
         if _REASONED in text and _ANSWERED in text and not is_raw_record:

@@ -121,9 +121,13 @@ _WORD = re.compile(r"(?<![^\W\d_])(?!(?:sin|cos|tan|cot|sec|csc|ln|log|exp|sqrt|
 _SYMBOL = re.compile(r"[a-z]\(|[πθ√∞≤≥≠∪∈±]")
 _VERB = re.compile(r" (?:is|are|was|were|has|have|had|will|would|should|can|could|must|does|do|did|may|might) ")
 _FINAL_STATEMENT = re.compile(
-    r"(?im)^[#*_ ]*(?:(?:so|thus|therefore|hence),? )?(?:the )?(?:final |correct )?answer\b[^\n]*(?:\n[^\n]*)?\Z"
+    r"(?i)(?:\A|, (?=so|thus|therefore|hence))[#*_ ]*+(?:(?:so|thus|therefore|hence),? )?(?:the )?"
+    r"(?:final |correct )?answer\b"
 )
-"""Matches a statement of the answer that begins its line, unlike "If n is 0, the answer is 1"."""
+"""Matches a statement of the answer that begins or concludes a sentence."""
+_ONE_CASE = re.compile(r"(?i)\b(?:if|when|for example)\b")
+"""Matches a word that limits a sentence to some inputs of a program, as in "The answer is 1 if n is 0"."""
+_SENTENCE = re.compile(r"[^\n]+?(?:[.!?] |$)", re.MULTILINE)
 _DIGIT = re.compile("[0-9]")
 _QUOTED_AMOUNT = re.compile(r"[-$€£]?[0-9][0-9.,/]*%?(?: [a-z]+)?\.?|\(?[A-J](?:[.)](?: .*)?)?")
 """Matches an amount or a choice, which prose may put in double quotes."""
@@ -357,8 +361,11 @@ def _read_beside_program(before: str, after: str) -> str | None:
         return answer
     ending = "\n".join([line for line in after.splitlines() if line.strip(" `")][-2:])
     opening = before.strip().partition("\n")[0]
-    statements = (found for text in (ending, opening) if (found := _FINAL_STATEMENT.search(text)))
-    return next((_read_stated(found[0]) for found in statements), None)
+    for text in (ending, opening):
+        for sentence in reversed(list(_SENTENCE.finditer(text))):
+            if _FINAL_STATEMENT.search(sentence[0]) and not _ONE_CASE.search(sentence[0]):
+                return _read_stated(text[sentence.start() :])
+    return None
 
 
 def _clean_answer(answer: str) -> str | None:

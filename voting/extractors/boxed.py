@@ -11,6 +11,7 @@ from collections import deque
 from quorum.registry import Options
 from quorum.text.literals import read_literal
 
+from ..answers.wording import convert_to_base_unit
 from .parts import count_parts, join_parts, without_unit
 from .reply import after_thinking, around_reasoning
 
@@ -70,6 +71,8 @@ _JOINS = re.compile(r"[,;&\u3001\uff0c\u548c\u4e0e]|and|[$=}].*(?:or|\u6216)", r
 A bare "or" does not match, because the second box is then often a correction of the first.
 """
 _UNIT_AFTER_BOX = re.compile(r"[\s}$]*+(?:\\\))? ?(?:[^\W\d]|[%°]|\\(?:text|mathrm|[,%; ]))")
+_AMOUNT = re.compile(r"\\boxed\{([0-9.]{1,20})\}(?>[ $]|\\[),; ]|\\text\{)*+([A-Za-z]{1,20})")
+"""Matches a boxed number and the word after it, which may be its unit."""
 _ALTERNATIVE = re.compile(r"\bor\b|或")
 _NAME = re.compile(r"\\?([A-Za-z]+)(?:_\{?\w\}?)?\s*=\s*\Z")
 """Matches the variable assignment before a box, such as "x =", and captures the variable."""
@@ -170,6 +173,8 @@ def _join_box_list(text: str, start: int, last: str) -> tuple[int, str]:
     while last and len(contents) < _MAX_BOXES and (before := _last_box(text, start)) is not None:
         between = text[before[1] : start]
         if has_unit and not _BETWEEN.fullmatch(between) and not _ALTERNATIVE.search(between):
+            if names[0] is None and _is_same_amount(text, before[0], start):
+                break
             between = without_unit(between)
         if not before[2] or not _BETWEEN.fullmatch(between) or not _JOINS.search(between):
             break
@@ -181,6 +186,13 @@ def _join_box_list(text: str, start: int, last: str) -> tuple[int, str]:
     if len(contents) > 1 and len(set(letters)) == len(contents):
         return start, f"({', '.join(content for _, content in sorted(zip(letters, contents, strict=True)))})"
     return start, ", ".join(dict.fromkeys(contents))
+
+
+def _is_same_amount(text: str, first: int, second: int) -> bool:
+    """Return whether the boxes at two positions give one amount in two units, such as 3 hours and 180 minutes."""
+    one, other = _AMOUNT.match(text, first), _AMOUNT.match(text, second)
+    values = convert_to_base_unit(" ".join(one.groups()), " ".join(other.groups())) if one and other else None
+    return values is not None and values[0] == values[1]
 
 
 def _strip_outer_braces(content: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from itertools import takewhile
+from itertools import islice, takewhile
 
 from quorum.text.choice_sets import MAX_CHARACTERS, join_labels, named_choices
 
@@ -21,6 +21,8 @@ _PLURAL = re.compile(
 _BULLET = re.compile(r"\A[\s*_>]*(?:[-•] )?")
 _SENTENCE_END = re.compile(r"[.!](?= |\Z)|。|\Z")
 _MAX_SENTENCES = 12
+_WORD_LABEL = re.compile(r"[.!] +(?=[AI]\b)")
+"""Matches the end of a sentence before a label that is also an English word."""
 
 
 def complete_choices(text: str, answer: str | None, choices: Mapping[str, str]) -> str | None:
@@ -53,9 +55,19 @@ def _read_statement(statement: str, choices: Mapping[str, str]) -> tuple[str, ..
         return ()
     if listed := _read_lines(list(filter(None, lines)), choices):
         return listed
-    ends = [found.start() for found in _SENTENCE_END.finditer(lines[0])][:_MAX_SENTENCES]
-    candidates = [*(lines[0][:end] for end in ends), read_value(lines[0], 0) or ""]
+    line = _before_new_sentence(lines[0], choices)
+    ends = [found.start() for found in _SENTENCE_END.finditer(line)][:_MAX_SENTENCES]
+    candidates = [*(line[:end] for end in ends), read_value(line, 0) or ""]
     return max((named_choices(candidate, choices) for candidate in candidates), key=len)
+
+
+def _before_new_sentence(line: str, choices: Mapping[str, str]) -> str:
+    """Cut a line before a sentence that begins with "A" or "I", unless that is the text of the preceding label."""
+    for found in islice(_WORD_LABEL.finditer(line), _MAX_SENTENCES):
+        labels = named_choices(line[: found.start()], choices)
+        if labels and not any(line[found.end() :].lower().startswith(choices[one].lower()) for one in labels):
+            return line[: found.start()]
+    return line
 
 
 def _read_lines(lines: list[str], choices: Mapping[str, str]) -> tuple[str, ...]:

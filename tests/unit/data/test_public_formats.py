@@ -43,3 +43,11 @@ def test_other_or_too_varied_ground_truth_is_not_expanded(truth: str) -> None:
 def test_class_numbers_are_positions_unless_a_class_is_named_by_a_number(tmp_path, classes, truth, accuracies) -> None:
     voting = {"extractor": {"name": "label", "options": {"classes": classes}}}
     assert evaluate(tmp_path, voting, [{"answer": one} for one in truth], ["good"])[0] == accuracies
+
+
+@pytest.mark.parametrize("field", ["reasoning_content", "thinking"])
+def test_prefill_with_separate_reasoning_is_refused(field):
+    ask, begun = {"role": "user", "content": "2 + 2?"}, {"role": "assistant", "content": "It is"}
+    assert read_prompt([ask, begun | {field: None}], "row 1", is_continued=True).begun == "It is"
+    with pytest.raises(DataError, match=f"row 1: the final assistant turn has the field '{field}'"):
+        read_prompt([ask, begun | {field: "I add."}], "row 1", is_continued=True)

@@ -15,9 +15,11 @@ from quorum.data.ground_truth.references import load_references
 from quorum.data.sources.declarations import DeclarationReader
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.text.choice_lists import listed_choices
+from quorum.text.letter_case import letters_in_both_cases
 from quorum.types import RevealedLabel, Tally
 from quorum.voting.api import Voting, vote
 from quorum.voting.extract import make_extractor
+from quorum.voting.grading import GroundTruth
 from quorum.voting.inputs import as_groups, with_prompts
 from quorum.voting.tally import Jury
 
@@ -77,6 +79,10 @@ def judge() -> Iterator[Judge]:
         ("Answer: A, C\nNo, the answer is B.", "B"),
         ("<think>Answer: A, C</think>Answer: A", "A"),
         ("The answer is A or C.", None),
+        ("The answer is B. A.", "B"),
+        ("The answer is B. A whale, a bat.", "B"),
+        ("The answers are B and D. A whale.", "B, D"),
+        ("Answer: C. bat and A. whale", "A, C"),
         ("Correct options: A, C", "A, C"),
         ("**Answers:** A, C", "A, C"),
         ("Options:\nA. whale\nB. trout\nC. bat\nD. wren\n\nThe correct one is **C**.", "C"),
@@ -102,6 +108,9 @@ def test_choice_extractor_and_given_label_read_several_choices() -> None:
     [
         ("法国的首都是？\nA.罗马\nB.巴黎\nC.柏林", ["答案：B", "答案：巴黎", "答案：B.巴黎"]),
         ("法国的首都是？A、罗马B、巴黎C、柏林", ["答案：B", "答案：巴黎"]),
+        ("How far?\n1. 10 km\n2. 12 km\nGive the number.", boxed("2", "12 km")),
+        ("Find x.\n1. 10\n2. 12\nGive the number.", boxed("2", "12")),
+        ("Which?\nA. A cat\nB. A dog\nC. A cow", ["Answer: B, C", "Answer: B. A dog, C. A cow"]),
         ("Find x.\n(A)10\n(B)12\n(C)14", boxed("B", "12")),
         ("Capital of France?\n1. Rome\n2. Paris\n3. Berlin", ["Answer: 2", "Answer: Paris", "Answer: 2. Paris"]),
         ("Столица?\nА) Рим\nБ) Париж\nВ) Берлин", ["Ответ: Б", "Ответ: (Б)", "Ответ: Б) Париж"]),
@@ -124,6 +133,8 @@ def test_label_and_text_are_one_answer_in_any_numbering(judge: Judge, prompt: st
         "1.5 or\n2.5?",
         "1. Add.\n2. Sort.",
         "Tom buys:\n1. 3 apples\n2. 4 pears\n3. 5 figs\nHow many more figs than apples?",
+        "Tom buys:\n1. 3 apples\n2. 4 pears\n3. 5 figs\nFind the number of fruits.",
+        "Tom pays 1) rent: $500 2) food: $200. Compute the total.",
     ],
 )
 def test_formulas_and_abbreviations_are_no_choices(question: str) -> None:
@@ -193,6 +204,20 @@ def test_literal_is_extracted_whole(judge: Judge, literal: str, frame: str) -> N
 def test_quoted_prose_equals_its_content(judge: Judge) -> None:
     assert judge.agree("Paris", ['The answer is "Paris".', *boxed("paris")]) == ([True, True], [True, True])
     assert judge.agree("42", ['The answer is "42".', *boxed("42")]) == ([True, True], [True, True])
+
+
+@pytest.mark.parametrize(
+    ("truth", "answer", "is_right"),
+    [
+        ('"Hamlet"', "hamlet", True),
+        ('"yes"', "Yes", True),
+        ('"Hamlet"', '"hamlet"', False),
+        ('"yes"', "No", False),
+        ("'True'", "True", False),
+    ],
+)
+def test_quoted_ground_truth_matches_text_without_quotes(truth: str, answer: str, is_right: bool) -> None:
+    assert GroundTruth(truth, make_extractor(Plugin(name="auto"))).matches(answer) is is_right
 
 
 def random_value(rng: random.Random, depth: int) -> Any:
@@ -268,6 +293,20 @@ def test_vote_and_grade(judge: Judge, answers: tuple[str, ...], prompt: str, clu
     assert judge.agree(answers[0], boxed(*answers), prompt)[1] == [number == 0 for number in clusters]
 
 
+@pytest.mark.parametrize(
+    ("question", "letters"),
+    [
+        ("A square has a side of $a$. Find twice the side.", ""),
+        ("Point A lies on a circle with a 3 cm radius.", ""),
+        ("A ring has the radii R and r. A line cuts a chord.", "r"),
+        ("A square has the area A and the side a.", "a"),
+        ("Let a be the side, and $A$ the area.", "a"),
+    ],
+)
+def test_articles_are_no_variables(question: str, letters: str) -> None:
+    assert letters_in_both_cases(question) == letters
+
+
 @slow
 def test_single_value_joins_the_most_frequent_answer_that_ends_in_it(judge: Judge) -> None:
     parts = [rf"The width is \boxed{{{width}}} and the area is \boxed{{35}}." for width in (7, 5, 5)]
@@ -281,6 +320,10 @@ def test_single_value_joins_the_most_frequent_answer_that_ends_in_it(judge: Judg
         (r"The floor is $\boxed{3}$ square meters, and the height is $\boxed{8}$ m.", r"(3;\quad 8)"),
         ("Rate: $\\boxed{3}\\,\\text{kg}$\nTime: \\boxed{8} s", r"(3;\quad 8)"),
         (r"x = \boxed{3} m, y = \boxed{8} m", "(3, 8)"),
+        (r"\boxed{3} hours, \boxed{180} minutes", "180"),
+        (r"$\boxed{1.5}$ km, $\boxed{1500}$ m", "1500"),
+        (r"\boxed{2} hours, \boxed{30} minutes", "2, 30"),
+        (r"\boxed{3} m, \boxed{8} m", "3, 8"),
         (r"It takes \boxed{2} hours, or \boxed{120} minutes.", "120"),
         (r"The radius is \boxed{3} m, so the area is \boxed{8} m.", "8"),
         (r"The width is \boxed{3} but wait, the height is \boxed{8} m.", "8"),
