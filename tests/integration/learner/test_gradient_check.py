@@ -102,7 +102,8 @@ def test_every_rank_notices_a_planted_fault(fault, tmp_path):
 @pytest.mark.parametrize("family", [*FAMILIES, *SPECIAL_FAMILIES, "qwen3_5", "qwen3_5_moe"])
 @pytest.mark.parametrize("layout", [Case(num_ranks=1), Case(zero_stage=3, precision="float32")], ids=["bf16", "fp32"])
 def test_no_family_raises_a_false_alarm(family, layout, tmp_path):
-    with Ranks(replace(layout, family=family).config(tmp_path)) as ranks:
+    overrides = [PLAIN] if layout.zero_stage == 3 else []  # ZeRO-3 would compile only the output layer.
+    with Ranks(replace(layout, family=family).config(tmp_path, *overrides)) as ranks:
         assert "The gradient check passed" in str(ranks.all("take_messages"))
 
 

@@ -126,8 +126,11 @@ class Ranks:
             self.processes.append(process)
 
     def __enter__(self) -> Ranks:
-        host, port = self.call(0, "open_rendezvous")
-        self.all("start", host, port)
+        try:
+            self.all("start", *self.call(0, "open_rendezvous"))
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:
