@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorum.configs.load import load_config
+from quorum.configs.load import dump_config, load_config
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.driver.export_model import _write_new_directory, write_model
 from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint, roll_back_checkpoints
@@ -133,8 +133,9 @@ def exporting(config, meanwhile=lambda: None):
     return SimpleNamespace(export=export)
 
 
-def test_export_keeps_a_folder_that_appears_meanwhile(tmp_path):
-    config, out = load_config("demo", [f"run.dir={tmp_path}"]), tmp_path / "out"
+def test_export_keeps_a_folder_that_appears_meanwhile(tmp_path, tmp_path_factory):
+    config, out = load_config("demo", [f"run.dir={tmp_path_factory.mktemp('run')}"]), tmp_path / "out"
+    (config.run_path / "config.yaml").write_text(dump_config(config))
 
     def appear():
         out.mkdir()
@@ -152,6 +153,7 @@ def test_model_card_has_no_local_path(tmp_path, labels):
     base = shutil.copytree(load_config("demo").model.path, tmp_path / "base")
     words = [f"run.dir={tmp_path}", f"model.path={base}", f"voting.labels={labels.replace('HOME', str(tmp_path))}"]
     config = load_config("demo", words)
+    (tmp_path / "config.yaml").write_text(dump_config(config))
     write_model(exporting(config), tmp_path, config, 1)
     card = (tmp_path / "model/README.md").read_text()
     assert tmp_path.name not in card and "from base" in card and "vllm serve model " in card
