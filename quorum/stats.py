@@ -1,7 +1,7 @@
 """The confidence intervals that Quorum reports: over prompts, over seeds, and from a judged sample of prompts.
 
 No interval has zero width, even if all observations are equal. A score is between 0 and 1 and belongs to one prompt.
-`sources` names the data source of each score. All data sources have equal weight, whatever their size.
+`sources` names the data source of each score. All data sources have equal weight, except for the `omitted_sources`.
 `questions` identifies the question of each score. Copies of a question are averaged and count as one observation. If
 `questions` is empty, all questions differ.
 """
@@ -18,7 +18,7 @@ import numpy as np
 
 _Z_95 = 1.96
 _MIN_STRATUM = 10
-"""The fewest prompts from which the spread within one data source is estimated."""
+"""The fewest prompts from which a data source always counts in a mean, and the spread within it is estimated."""
 _LASTING_PADDING = 0.6
 """The fraction of the added prompts' variance that no number of samples removes.
 
@@ -75,6 +75,21 @@ def source_mean(scores: Sequence[float], sources: Sequence[str], questions: Sequ
     return round(float(_weights(sources, questions) @ scores), 12) + 0.0  # Rounding keeps an exact tie at 0.
 
 
+def omitted_sources(sources: Sequence[str], questions: Sequence[str] = ()) -> list[str]:
+    """Return the data sources that have no weight in a mean, because their noise would dominate it.
+
+    These are the sources with fewer than 10 questions, if the other sources together have more questions than they do.
+
+    Example:
+        >>> omitted_sources(["a"] * 10 + ["b"] * 8), omitted_sources(["a"] * 10 + ["b", "c"] * 8)
+        (['b'], [])
+    """
+    if not sources:
+        return []
+    _, _, sizes = _strata(sources, questions)
+    return [str(name) for name in np.unique(sources)[~_are_counted(sizes)]]
+
+
 def fraction_standard_error(count: int, of: int) -> float:
     """Return the standard error of the fraction `count / of`.
 
@@ -101,7 +116,7 @@ def mean_interval(scores: Sequence[float], sources: Sequence[str], questions: Se
     """
     shares, index, sizes = _strata(sources, questions)
     means = np.bincount(index, shares * scores) / sizes
-    mean = float(means.mean())
+    mean = float(means[_are_counted(sizes)].mean())
     # The sources are fixed, so the differences between their means are not sampling noise.
     aligned = scores - np.where(sizes >= _MIN_STRATUM, means - mean, 0)[index]
     return _padded_interval(mean, aligned, sources, questions, [0, 0, 1, 1], lowest=0)
@@ -152,7 +167,7 @@ def _padded_interval(
     if len(set(questions)) < len(questions):  # Copies are not independent, even in different sources.
         index = np.unique(questions, return_inverse=True)[1]
         totals = np.bincount(index, weights)
-        values, weights = np.bincount(index, weights * values) / totals, totals
+        values, weights = np.bincount(index, weights * values) / np.where(totals > 0, totals, 1), totals
     weights = np.append(weights, [weights @ weights] * len(added))
     weights /= weights.sum()
     center = weights @ np.append(np.full(len(values), mean), added)
@@ -163,7 +178,14 @@ def _padded_interval(
 
 def _weights(sources: Sequence[str], questions: Sequence[str]) -> np.ndarray:
     shares, index, sizes = _strata(sources, questions)
-    return np.asarray(shares / (len(sizes) * sizes[index]))
+    counted = _are_counted(sizes)
+    return np.asarray(shares * counted[index] / (counted.sum() * sizes[index]))
+
+
+def _are_counted(sizes: np.ndarray) -> np.ndarray:
+    """Return whether each source has weight in a mean. `sizes` holds their numbers of questions."""
+    is_large = sizes >= _MIN_STRATUM
+    return np.asarray(is_large | (sizes[is_large].sum() <= sizes[~is_large].sum()))
 
 
 def _strata(sources: Sequence[str], questions: Sequence[str]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:

@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from quorum.data.ground_truth.references import References
-from quorum.stats import mean_interval, paired_difference
+from quorum.stats import mean_interval, omitted_sources, paired_difference
 from quorum.text.questions import question_of_row
 from quorum.types import Outcome, Role
 from quorum.utils.terminal import counted
@@ -155,7 +155,7 @@ def score_in_parts(path: Path, references: References, grader: Grader) -> Iterat
             yield score_rows(part, references, grader)
 
 
-# ---- Evaluations. The macro average gives each data source the same weight, whatever its size.
+# ---- Evaluations. The macro average gives each data source the same weight, except for `omitted_sources`.
 
 
 def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
@@ -210,7 +210,7 @@ def summarize(scores: Sequence[PromptScore]) -> dict[str, Any]:
 
         - The eval/* metrics, by name. With several data sources, they include the accuracies of each source.
         - `sources`: the statistics of each data source.
-        - `macro`: the statistics averaged over the data sources, with equal weight for each source.
+        - `macro`: the statistics averaged over the data sources, with the weights of `quorum.stats`.
 
         Each set of statistics has num_prompts, num_completions, average_accuracy, majority_accuracy, pass_accuracy
         (pass@k by k) and generation_verification_gap (majority accuracy minus average accuracy). The accuracies and
@@ -222,6 +222,8 @@ def summarize(scores: Sequence[PromptScore]) -> dict[str, Any]:
     macro = _statistics(scores)
     each_source = {name: _statistics(source) for name, source in sources.items()}
     num_completions = sum(len(score.correct) for score in scores)
+    omitted = omitted_sources([score.data_source for score in scores], _questions(scores))
+    counted_sources = [own for name, own in sources.items() if name not in omitted]
     return {
         "eval/average_accuracy": macro["average_accuracy"].value,
         "eval/majority_accuracy": macro["majority_accuracy"].value,
@@ -230,7 +232,7 @@ def summarize(scores: Sequence[PromptScore]) -> dict[str, Any]:
         "eval/abstain_share": sum(score.num_abstained for score in scores) / num_completions,
         "eval/completion_tokens_mean": sum(score.num_tokens for score in scores) / num_completions,
         "eval/num_prompts": macro["num_prompts"],
-        **_similarity_metric("eval/reference_similarity", sources.values()),
+        **_similarity_metric("eval/reference_similarity", counted_sources),
         **source_metrics(each_source),
         "macro": macro,
         "sources": each_source,

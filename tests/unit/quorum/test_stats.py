@@ -34,7 +34,7 @@ def test_a_few_wins_and_no_losses_are_not_significant(wins: int, is_significant:
 
 def test_two_prompts_in_a_small_source_cannot_decide_the_result() -> None:
     found = paired_difference([1.0] * 2 + [0.0] * 200, [0.0] * 202, ["small"] * 2 + ["large"] * 200)
-    assert found.value == 0.5 and found.low < 0
+    assert found.value == 0 and found.low < 0
 
 
 @pytest.mark.parametrize("sizes", [(5,), (30,), (200,), (8, 100), (30, 30), (1,) * 20])
@@ -44,7 +44,8 @@ def test_interval_covers_the_true_accuracy(sizes: tuple[int, ...], accuracies: t
     scores = np.random.default_rng(0).random((500, len(sources))) < np.repeat(truths, sizes)
     found = [mean_interval(row, sources) for row in scores.astype(float).tolist()]
     least = 0.88 if sizes == (5,) else 0.925  # At 2% accuracy, the exact coverage for five prompts is 90.4%.
-    assert np.mean([one.low <= truths.mean() <= one.high for one in found]) >= least
+    truth = truths[1] if sizes == (8, 100) else truths.mean()  # The source of 8 prompts has no weight.
+    assert np.mean([one.low <= truth <= one.high for one in found]) >= least
     assert all(0 <= one.low <= one.value <= one.high <= 1 and one.low < one.high for one in found)
 
 
@@ -94,3 +95,11 @@ def test_verdict_finds_a_gain_on_sixty_hard_prompts():
             verdict_power.simulate(rates, verdict_power.on_hardest_prompts, 0.05, num_samples, (1,), 600).covered
             >= 0.93
         )
+
+
+def test_tiny_source_with_repeated_questions_changes_no_interval() -> None:
+    scores, questions = [1.0, 0.0] * 10, [str(number) for number in range(20)]
+    both = (["a"] * 20 + ["tiny"] * 3, [*questions, "x", "x", "0"])
+    assert mean_interval([*scores, 1, 1, 1], *both) == pytest.approx(mean_interval(scores, ["a"] * 20))
+    alone = paired_difference(scores, [0] * 20, ["a"] * 20)
+    assert paired_difference([*scores, 1, 1, 1], [0] * 23, *both) == pytest.approx(alone)
