@@ -370,6 +370,11 @@ def earlier_sample_rank(prompt_text: str) -> str:
     return hashlib.blake2b(ascii(prompt_text.casefold().split()).encode(), digest_size=8).hexdigest()
 
 
+def variant_sample_rank(question_hash: str) -> str:
+    """Return the key by which release 0.10 sorted the held-out prompts. A question's variants counted as copies."""
+    return question_hash[:VARIANT_DIGITS]
+
+
 _NEWER_COLUMNS = (
     *("similarities", "ineligible", "jury_ineligible"),
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),

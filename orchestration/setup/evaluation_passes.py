@@ -14,13 +14,14 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError
-from quorum.migration import earlier_sample_rank
+from quorum.migration import earlier_sample_rank, variant_sample_rank
 from quorum.registry import built_in_name
 from quorum.types import Prompt, Role, SamplingSettings
 
@@ -80,9 +81,14 @@ def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence
     if not skip and not 0 < limit < len(prompts):
         return prompts
     if evaluated := current_prompts_hash(config.run_path):
-        earlier = _sample(prompts, limit, skip, lambda prompt: earlier_sample_rank(prompt.text))
-        if hash_of_prompts(earlier) == evaluated:
-            return earlier
+        ranks: tuple[Callable[[Prompt], str], ...] = (
+            lambda prompt: earlier_sample_rank(prompt.text),
+            lambda prompt: variant_sample_rank(prompt.question),
+        )
+        for rank in ranks:
+            with suppress(ConfigError):  # An earlier rank sees fewer distinct questions, and may skip all of them.
+                if hash_of_prompts(earlier := _sample(prompts, limit, skip, rank)) == evaluated:
+                    return earlier
     return _sample(prompts, limit, skip, lambda prompt: prompt.question)
 
 

@@ -49,3 +49,12 @@ def test_sample_follows_the_questions_unless_the_run_has_evaluated_an_earlier_sa
     assert set(sample(plain)) != kept
     record_evaluation_settings(tmp_path, 0, [prompt for prompt in plain if prompt.prompt_id in kept], None)
     assert set(sample(plain)) == kept
+
+
+def test_run_of_0_10_keeps_its_sample_without_variants(tmp_path):
+    config = load_config("demo", ["evaluation.max_prompts=5", f"run.dir={tmp_path}"])
+    hashes = [f"{n // 2:020}{n % 2:012}" for n in range(50)]
+    prompts = [replace(make_prompt(), prompt_id=one, text=f"{one}?", question_hash=one) for one in hashes]
+    assert evaluated_prompts(config, SimpleNamespace(prompts=prompts)) == prompts[:5]
+    record_evaluation_settings(tmp_path, 0, prompts[:10:2], None)
+    assert evaluated_prompts(config, SimpleNamespace(prompts=prompts)) == prompts[:10:2]
