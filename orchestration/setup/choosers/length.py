@@ -40,13 +40,19 @@ def choose_length(draft: Draft) -> None:
         draft.add([Choice(DECAY, num_updates, "the learning rate should decay over the whole run")])
 
 
+def has_open_end(draft: Draft) -> bool:
+    """Return whether `run.max_hours` is the run's only limit."""
+    run = draft.config.run
+    return run.max_hours is not None and run.num_epochs is None and draft.are_unset(STEPS)
+
+
 def choose_open_end(draft: Draft) -> None:
     """Let a run whose only limit is `run.max_hours` train until then.
 
     The other choosers have planned a run of the usual length. Its last evaluation now repeats at that interval.
     """
     config = draft.config
-    if config.run.max_hours is None or config.run.num_epochs is not None or not draft.are_unset(STEPS):
+    if not has_open_end(draft):
         return
     if config.learner.schedule != "constant" and draft.are_unset(DECAY):
         raise ConfigError(

@@ -266,3 +266,9 @@ def test_thinking_model_spends_its_budget_on_samples_of_few_prompts(resolved, tm
     evaluated = (evaluation.num_scheduled(24) + 2) * 60 * 40 * DECODE_COST
     assert evaluated <= (evaluated + 25 * 64 * 16 * (DECODE_COST + TRAINING_COST)) / 4
     assert protection(config) == SELF_REWARD
+
+
+def test_run_that_only_hours_limit_keeps_small_evaluation_groups(resolved):
+    words = ["rollout.prompts_per_step=64", "rollout.completions_per_prompt=16", "run.max_hours=1"]
+    assert resolved(*words).evaluation.completions_per_prompt == 4
+    assert resolved(*words, "run.num_steps=25").evaluation.completions_per_prompt > 4
