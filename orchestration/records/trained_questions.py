@@ -6,26 +6,31 @@ import math
 from pathlib import Path
 
 from quorum.errors import DataError
+from quorum.types import Role
 
 from .fork_record import ForkRecord, read_fork
 from .group_table import closed_files, row_groups
 from .run_dir import read_info
+from .run_questions import COLUMNS, RunQuestions
 
 
 def stored_questions(run_path: Path, *, only_local: bool = False, num_steps: float = math.inf) -> set[str]:
-    """Return the hashes of the questions in a run's training steps. A prompt without a hash gives its rendered text.
+    """Return the hashes of the questions in a run's training steps.
 
+    A prompt without a stored hash gives a derived one, and its rendered text.
     `only_local` skips the steps that only the remote copy holds. `num_steps` limits the result to the first steps.
     """
     questions: set[str] = set()
+    derived = RunQuestions(run_path, Role.TRAIN)
     for file in closed_files(run_path).values():
         if file.step >= num_steps or (only_local and not file.path.is_file()):
             continue
         for part in row_groups(file.path, ["question_hash"]):
             questions.update(filter(None, part["question_hash"].to_pylist()))
             if part["question_hash"].null_count:
-                texts = row_groups(file.path, ["prompt_text"])
-                questions.update(text for rows in texts for text in rows["prompt_text"].to_pylist())
+                for rows in row_groups(file.path, COLUMNS):
+                    for row in rows.to_pylist():
+                        questions.update((row["prompt_text"], derived.of(row)))
                 break
     return questions
 

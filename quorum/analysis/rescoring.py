@@ -27,13 +27,14 @@ from quorum.orchestration.monitoring.audit.audit_scores import (
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.group_table import StepRecord, groups_of, row_groups, to_batch
 from quorum.orchestration.records.jsonl import Row
+from quorum.orchestration.records.run_questions import COLUMNS, RunQuestions
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.voting.api import Voting
 
 from ..errors import DataError
 from ..types import Completion, Role, RolloutGroup
 from .grading import Grading, common_grading
-from .run_questions import COLUMNS, RunQuestions, evaluated_questions
+from .run_questions import evaluated_questions
 
 
 def grading_for(runs: Sequence[RunReader]) -> Grading:

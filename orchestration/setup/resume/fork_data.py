@@ -9,6 +9,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from operator import attrgetter
 from pathlib import Path
 
 from quorum.configs.data_sections import HeldOutPrompts
@@ -96,8 +97,7 @@ def with_other_data(changes: UserChanges) -> RunConfig:
 def _as_in_new_run(changes: UserChanges) -> RunConfig:
     """Return the fork's configuration without the evaluation sources and the division that Quorum has added."""
     config = changes.config
-    trained = {source.path for source in (*changes.last.data.train, *config.data.train)}
-    given = tuple(source for source in config.evaluation.data if source.path not in trained)
+    given = tuple(source for source in config.evaluation.data if not _is_added(source, changes))
     if EXPORT not in changes.own:
         config = as_unset(config, EXPORT)
     if EVALUATION_DATA not in changes.own:
@@ -106,6 +106,15 @@ def _as_in_new_run(changes: UserChanges) -> RunConfig:
         config = changed(config, {EVALUATION_DATA: given})
     whole = (changed(source, {"part": "all"}).with_held_out(HeldOutPrompts()) for source in config.data.train)
     return changed(config, {"data.train": tuple(whole)})
+
+
+def _is_added(source: DataSource, changes: UserChanges) -> bool:
+    """Return whether an evaluation source is a held-out part of the training data, or the parent's training rows."""
+    trained = changes.last.data.train
+    if source.part == "held_out":
+        return any(source.path == one.path for one in (*trained, *changes.config.data.train))
+    rows = attrgetter("path", "split", "seed", "task_options", "size")
+    return any(rows(source) == rows(one) for one in trained)
 
 
 def _with_own_holdout(config: RunConfig, held_out: set[str], trained: set[str]) -> RunConfig:

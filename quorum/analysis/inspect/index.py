@@ -35,6 +35,7 @@ from quorum.orchestration.records.group_table import (
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_questions import RunQuestions
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.step_ranges import parse_steps
 from quorum.voting.ineligible import majority_cluster
@@ -42,7 +43,6 @@ from quorum.voting.resolve import winning_answers
 
 from ...errors import DataError, QuorumError
 from ...types import Role
-from ..run_questions import RunQuestions
 
 MAX_LABEL_CHARACTERS = 200
 """Pseudo-labels are truncated to this length in the index. A prompt's detail page shows the full label."""

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pyarrow.parquet as pq
 import pytest
 
-from quorum.analysis import run_questions
 from quorum.analysis.inspect import index as indexes
 from quorum.analysis.inspect.index import RoleIndex, RunIndex, Selection
+from quorum.orchestration.records import run_questions
 from quorum.orchestration.records.group_table import read_groups
 from quorum.types import Role
 from tests.support.run_builder import close_step, make_run
