@@ -23,6 +23,8 @@ class InputRecord:
     labels: dict[str, str] = field(default_factory=dict)
     num_shared: int | None = None
     """The number of evaluation prompts that the run or its ancestors train on, or None if it was not recorded."""
+    num_evaluation_prompts: int | None = None
+    """The number of prompts among which `num_shared` was counted."""
 
 
 def write_inputs(run_path: Path, record: InputRecord) -> None:

@@ -107,18 +107,38 @@ class RunReader:
         """Whether the run evaluates prompts, and neither it nor an ancestor trains on any of their questions."""
         if not self.config.evaluation.data:
             return False
+        if self.is_evaluation_only:
+            return True
         if (num_shared := read_inputs(self.path).num_shared) is not None:
             return num_shared == 0
-        return not evaluates_training_rows(self.config.model_dump()) and not self._has_trained_on_evaluation()
+        return not evaluates_training_rows(self.config.model_dump()) and not self._stored_overlap[0]
 
-    def _has_trained_on_evaluation(self) -> bool:
-        """Look for the latest evaluation's questions in the stored training steps."""
+    @cached_property
+    def is_evaluation_only(self) -> bool:
+        """Whether a command such as `quorum eval` wrote the directory. Its `data.train` is only a placeholder."""
+        return self.info.get("prompts_hash") == "" and not self.steps_done
+
+    @cached_property
+    def partial_overlap(self) -> tuple[int, int] | None:
+        """(training prompts among the evaluation prompts, evaluation prompts), or None if none or all are such."""
+        if self.holds_out_prompts or not self.config.evaluation.data:
+            return None
+        inputs = read_inputs(self.path)
+        if inputs.num_shared is None and not evaluates_training_rows(self.config.model_dump()):
+            num_shared, total = self._stored_overlap
+        else:
+            num_shared, total = inputs.num_shared or 0, inputs.num_evaluation_prompts or 0
+        return (num_shared, total) if num_shared < total else None
+
+    @cached_property
+    def _stored_overlap(self) -> tuple[int, int]:
+        """(the latest evaluation's prompts whose questions are in the stored training steps, all of its prompts)."""
         with suppress(DataError):  # Whatever needs the completions reports a damaged file.
             for file in [*self.evaluation_files.values()][-1:]:
                 trained = stored_questions(self.path, only_local=True) | inherited_questions(self.path)
-                asked = read_file(file.path, ["question_hash", "prompt_text"]).to_pydict()
-                return not trained.isdisjoint([*asked["question_hash"], *asked["prompt_text"]])
-        return False
+                asked = read_file(file.path, ["question_hash", "prompt_text"]).to_pylist()
+                return sum(not trained.isdisjoint(row.values()) for row in asked), len(asked)
+        return 0, 0
 
     def compared_steps(self, between: tuple[int, int] | None = None) -> tuple[int, int]:
         """Return the steps of the two models that a report compares. `between` is the user's choice."""

@@ -83,7 +83,8 @@ def check_run(
     models, notes = model_versions(run.config, run.resumed) if purpose in ("train", "evaluate") else ({}, [])
     if models and (commit := commit_choices(run.config, models[BASE_MODEL])):
         run = replace(run, config=with_choices(run.config, commit), choices=[*run.choices, *commit])
-    inputs = InputRecord(models, label_hashes(checked), checked.num_shared)
+    num_evaluated = 0 if checked.evaluation is None else len(checked.evaluation.prompts)
+    inputs = InputRecord(models, label_hashes(checked), checked.num_shared, num_evaluated)
     stretch = None
     if run.resumed:
         stretch = new_stretch(run.resumed, run.config, checked.prompts_hash, has_other_data=run.has_other_data)

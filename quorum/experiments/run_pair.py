@@ -89,6 +89,9 @@ def _describe_side(name: str, run: RunReader, step: int) -> str:
     if not run.steps_done:
         return f"{name} stands for {run.config.model.path}."
     sentence = f"{name} stands for {model_name(step)}."
+    if run.partial_overlap:
+        num_shared, total = run.partial_overlap
+        return f"{sentence} Its training included {num_shared:,} of its {total:,} evaluation prompts."
     if not run.holds_out_prompts:
         return f"{sentence} It was evaluated on its training prompts."
     return f"{sentence} It was selected on these prompts, which favors it." if run.selection and step else sentence

@@ -39,6 +39,7 @@ from quorum.orchestration.setup.evaluation_data import with_evaluated_splits
 
 from .. import __version__
 from ..analysis.evaluation import MANY_CUT_OFF
+from ..analysis.report.review_record import describe_fork_baseline
 from ..analysis.review.items import BASE, Item, Replies, hash_id, make_items, read_replies
 from ..analysis.review.result import DEFAULT_COUNT
 from ..analysis.review.session import FOLDER, Review
@@ -94,6 +95,8 @@ def review(
         )
     items, notes = _drop_trained(items, source.reader, is_kept=include_trained)
     is_held_out = not (include_trained and notes)
+    if source.reader.start_step:
+        notes.append(describe_fork_baseline(source.reader.start_step))
     if not any(item.answers for item in items):
         notes.append("No completion contains an answer. Check voting.extractor and the limit on completion tokens.")
     if (cut_off := sum(BASE in item.truncated for item in items)) >= MANY_CUT_OFF * len(items):

@@ -539,7 +539,7 @@ def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:
 
 
 def _evaluation_name(view: RunView) -> str:
-    return "Held-out" if view.prompt_kind == "held-out" else "Training prompts'"
+    return "Training prompts'" if view.prompt_kind == "training" else view.prompt_kind.capitalize()
 
 
 def _planned_length(section: RunSection) -> str:

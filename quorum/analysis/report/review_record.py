@@ -72,3 +72,11 @@ def describe_review(run: Path) -> list[str]:
     if text := _current_conclusion(run).get("text"):
         return [str(text)]
     return [f"This run has judgements from a review. To see their result, repeat `quorum review {shell_quote(run)}`."]
+
+
+def describe_fork_baseline(start_step: int) -> str:
+    """Say what the review of a fork compares. The fork has inherited `start_step` steps."""
+    return (
+        "The review compares the fork with the base model. Its result includes the parent's training, up to step "
+        f"{start_step}, so it does not show what the fork added."
+    )

@@ -214,7 +214,12 @@ class RunView(RunReader):
 
     @property
     def prompt_kind(self) -> str:
-        """The word that describes the evaluated prompts: "held-out", or "training" if the run trains on them."""
+        """The word that describes the evaluated prompts: "held-out", or "training" if the run trains on them.
+
+        It is "evaluation" if the run trains on only some of them, or has only evaluated a given model.
+        """
+        if self.is_evaluation_only or self.partial_overlap:
+            return "evaluation"
         return "training" if self.config.evaluation.data and not self.holds_out_prompts else "held-out"
 
     @cached_property

@@ -13,6 +13,7 @@ from quorum.orchestration.records.export_evidence import review_command
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.setup.evaluation_passes import is_judged_by_samples
 
+from ...stats import omitted_sources
 from ...utils.terminal import counted, shell_quote
 from ..charts import share
 from ..evaluation import (
@@ -31,7 +32,7 @@ from ..evaluation import (
     model_name,
     wrong_labels_caveat,
 )
-from .review_record import describe_review
+from .review_record import describe_fork_baseline, describe_review
 from .run_view import RunView
 
 TITLE = "Did training help?"
@@ -78,6 +79,8 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     opening = [*describe_wrong_labels(view), *opening]
     opening += _scope_sentences(view, found)
     review = describe_review(view.path)
+    if review and view.start_step:
+        review.insert(0, describe_fork_baseline(view.start_step))
     command = ""
     if not view.evaluations:
         said = [*review] or ["Accuracy is unknown because no evaluation was scored against ground truth."]
@@ -133,11 +136,18 @@ def _scope_sentences(view: RunView, found: EvaluationPair | None) -> list[str]:
         said.append(f"These figures describe {found.last.model_name}, which was not exported.")
     if found is not None and view.start_step:
         if found.first.step == view.start_step:
-            said.append(f"The fork is compared with its starting point, {found.first.model_name}.")
+            subject = "The fork is compared" if view.evaluations else "The table compares the fork"
+            said.append(f"{subject} with its starting point, {found.first.model_name}.")
         elif found.first.step < view.start_step:
             said.append(f"These figures include the parent's training, up to step {view.start_step}.")
     if view.prompt_kind == "training" and (found is not None or view.evaluations):
         said.append("The run evaluated its training prompts, so these figures may not hold for new prompts.")
+    elif view.partial_overlap and (found is not None or view.evaluations):
+        num_shared, total = view.partial_overlap
+        said.append(
+            f"Training included {num_shared:,} of the {total:,} evaluation prompts, so these figures may not hold for "
+            "new prompts."
+        )
     return said
 
 
@@ -258,9 +268,12 @@ def _changes_by_source(found: EvaluationPair) -> dict[str, Change]:
 
 def _describe_worse_sources(found: EvaluationPair) -> list[str]:
     worse = [name for name, change in _changes_by_source(found).items() if change.direction < 0]
-    more = f" and {len(worse) - MAX_SOURCES_SHOWN} more" if len(worse) > MAX_SOURCES_SHOWN else ""
-    names = ", ".join(worse[:MAX_SOURCES_SHOWN]) + more
-    return [f"Warning: accuracy fell on the evaluation set{'s' * (len(worse) > 1)} {names}."] if worse else []
+    return [f"Warning: accuracy fell on {_list_sources(worse)}."] if worse else []
+
+
+def _list_sources(names: list[str]) -> str:
+    more = f" and {len(names) - MAX_SOURCES_SHOWN} more" if len(names) > MAX_SOURCES_SHOWN else ""
+    return f"the evaluation set{'s' * (len(names) > 1)} {', '.join(names[:MAX_SOURCES_SHOWN])}{more}"
 
 
 def _describe_changed_answers(found: EvaluationPair) -> list[str]:
@@ -328,8 +341,11 @@ def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
     notes = [f"The table compares {first.model_name} with {last.model_name} on {count:,} {found.prompt_kind} prompts."]
     if last.num_unscored:
         notes.append(f"It omits {last.num_unscored:,} more without usable ground truth.")
-    if len(set(last.sources.values())) > 1:
-        notes.append("All evaluation sets have equal weight.")
+    omitted = omitted_sources([*last.sources.values()], [last.questions.get(name, name) for name in last.sources])
+    if omitted:
+        notes.append(f"The means leave out {_list_sources(omitted)}, for having too few prompts.")
+    if len(set(last.sources.values())) - len(omitted) > 1:
+        notes.append(f"All {'other ' * bool(omitted)}evaluation sets have equal weight.")
     if found.num_candidates > 1:
         notes.append(
             f"The same prompts served to choose among {found.num_candidates} trained models, which favors the chosen "

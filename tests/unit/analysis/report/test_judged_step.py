@@ -8,6 +8,7 @@ import pytest
 
 from quorum.analysis.inspect.server import InspectServer, RefusedForm
 from quorum.analysis.report.report import story, write_report
+from quorum.analysis.report.review_record import JUDGEMENTS_FILE, store_conclusion
 from quorum.api import RunResult
 from quorum.configs.schema import RunConfig
 from quorum.errors import DataError
@@ -15,6 +16,7 @@ from quorum.experiments.run_pair import compare_two_runs
 from quorum.orchestration.guard.selection import NO_CHECKPOINT
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.fork_record import ForkRecord
+from quorum.orchestration.records.input_record import InputRecord, write_inputs
 from quorum.orchestration.records.record_file import write_record
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.selection_record import Selection, write_selection
@@ -122,3 +124,36 @@ def test_earlier_run_that_trained_on_its_evaluation_under_another_file_name_is_u
     assert "unverified" not in summary(config)
     close_step(config.run_path, config, 0, {0: ["7", "7"]}, Role.TRAIN, incarnation=1)
     assert "unverified" in summary(config) and "held-out prompts" not in summary(config)
+    assert "Training included 1 of the 20 evaluation prompts" in summary(config)
+
+
+@pytest.mark.parametrize(
+    ("num_shared", "sentence", "kind"),
+    [(1, "Training included 1 of the 20 evaluation", "evaluation"), (20, "evaluated its training prompts", "training")],
+)
+def test_partial_overlap_with_training_is_counted(tmp_path, num_shared, sentence, kind):
+    config = finished(tmp_path, {0: 2, 1: 19})
+    write_inputs(config.run_path, InputRecord(num_shared=num_shared, num_evaluation_prompts=SIZE))
+    text = summary(config)
+    assert sentence in text and f"on 20 {kind} prompts" in text and "unverified" in text
+
+
+def test_directory_of_an_evaluation_has_no_training_prompts(tmp_path):
+    config = make_run(tmp_path / "run", ["7"] * SIZE)
+    evaluate(config, 0, ["RR"] * SIZE, "R" * SIZE)
+    (config.run_path / "run.json").write_text(json.dumps({"state": "done", "prompts_hash": ""}))
+    assert "its 20 evaluation prompts" in summary(config) and "training prompts" not in summary(config)
+
+
+def test_review_of_a_fork_says_that_it_includes_the_parents_gain(tmp_path):
+    config = finished(tmp_path, {0: 2, 2: 19, 3: 20}, selected=3)
+    path = config.run_path
+    for name in ("eval", "prompts"):
+        (path / f"audit/{name}.jsonl").unlink()
+    write_record(path / "fork.json", ForkRecord(parent="gone", parent_id="a", step=2, incarnation=0))
+    (path / "review").mkdir()
+    (path / JUDGEMENTS_FILE).touch()
+    store_conclusion(path, "It is better.", 20)
+    text = summary(config)
+    assert "up to step 2, so it does not show what the fork added. It is better." in text
+    assert "The fork is compared with its starting point" not in text

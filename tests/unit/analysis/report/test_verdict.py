@@ -191,12 +191,12 @@ def test_greedy_evaluation_of_an_earlier_release_counts_as_greedy(tmp_path: Path
 
 def test_sets_have_equal_weight_and_a_loss_on_one_set_is_named(tmp_path: Path) -> None:
     config = new_run(tmp_path, ["7"] * 38 + [None] * 2)
-    sources = dict.fromkeys(range(8), "small")
-    for step, greedy in ((0, right(8)), (4, "w" * 8 + "R" * 32)):
+    sources = dict.fromkeys(range(10), "small")
+    for step, greedy in ((0, right(10)), (4, "w" * 10 + "R" * 30)):
         evaluate(config, step, repeated(greedy), greedy, sources=sources)
     text = summary(config)
-    assert "Greedy accuracy 50% 50% +0.0" in text and "on small (8 prompts) 100% 0%" in text
-    assert "on sums (30 prompts) 0% 100%" in text
+    assert "Greedy accuracy 50% 50% +0.0" in text and "on small (10 prompts) 100% 0%" in text
+    assert "on sums (28 prompts) 0% 100%" in text
     assert "Warning: accuracy fell on the evaluation set small." in text
     assert "on 38 held-out prompts. It omits 2 more without usable ground truth." in text
 
@@ -356,3 +356,13 @@ def test_a_label_free_gain_from_more_answers_alone_is_named(tmp_path: Path, befo
         row = {"step": step, "branch": 0, "incarnation": 0, "eval/health": value, "eval/agreement_mean": value}
         append_rows(config.run_path / "metrics.jsonl", [row])
     assert ("only because the model answers more often" in " ".join(closing(config.run_path).split())) == warns
+
+
+def test_tiny_set_keeps_its_row_but_decides_neither_verdict_nor_selection(tmp_path: Path) -> None:
+    config = new_run(tmp_path, ["7"] * 40)
+    for step, greedy in ((0, right(8)), (4, "w" * 8 + "R" * 32)):
+        evaluate(config, step, repeated(greedy), greedy, sources=dict.fromkeys(range(8), "tiny"))
+    text = summary(config)
+    assert "Greedy accuracy 0% 100% +100.0" in text and "on tiny (8 prompts) 100% 0%" in text
+    assert "The means leave out the evaluation set tiny," in text and "equal weight" not in text
+    assert (figures(config)["greedy_after"], figures(config)["accuracy_after"]) == (1, 1)
