@@ -1,4 +1,4 @@
-"""The gradient of ranks with the GPU's defaults. `learner/test_drawn_gradients.py` draws many more cases."""
+"""The gradient of ranks with the GPU's defaults. `gradients/test_drawn_gradients.py` draws many more cases."""
 
 import pytest
 
