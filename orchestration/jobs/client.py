@@ -51,6 +51,8 @@ UPLOADED_FROM = "quorum_uploaded_from"
 """The key in a Ray job's metadata that holds `Job.uploaded_from` as JSON."""
 NAMED_PATHS = "quorum_named_paths"
 """The key in a Ray job's metadata that holds `Submission.named_paths` as JSON."""
+FORK = "quorum_fork"
+"""The key in a Ray job's metadata that holds `Submission.fork`."""
 ENDED = ("succeeded", "failed", "stopped")
 SUPERVISOR = ("python", "-m", "quorum.orchestration.jobs.supervisor")
 _LOST = ("JOB_SUPERVISOR_ACTOR_DIED", "JOB_SUPERVISOR_ACTOR_UNKNOWN_FAILURE")
@@ -100,6 +102,8 @@ class Submission:
     """The Ray runtime environment that the user gave. Its environment variables take precedence over Quorum's."""
     named_paths: tuple[str, ...] = ()
     """The paths in `working_dir` that the settings name, in the form that `select_upload` takes."""
+    fork: str = ""
+    """The absolute path of the checkpoint from which the run is forked. It is empty for any other run."""
 
     @property
     def changes(self) -> tuple[str, ...]:
@@ -111,7 +115,8 @@ class Submission:
         """The job's shell command. It starts a supervisor process, which restarts training after a failure."""
         sets = [f"--set={override}" for override in self.overrides]
         known = ["--resume"] if self.resume else ["--again"] if self.again else []
-        options = ["--run", self.run, "--name", self.name, "--retries", str(self.retries), *known, *sets]
+        fork = ["--fork", self.fork] if self.fork else []
+        options = ["--run", self.run, "--name", self.name, "--retries", str(self.retries), *known, *fork, *sets]
         return shlex.join(["exec", *SUPERVISOR, *options, "--", *self.words])
 
 
@@ -151,6 +156,8 @@ class Job:
     """The absolute path that the uploaded directory has on the submitting machine, if it is known."""
     named_paths: tuple[str, ...] = ()
     """See `Submission.named_paths`."""
+    fork: str = ""
+    """See `Submission.fork`."""
 
     @property
     def working_dir(self) -> str | None:
@@ -217,12 +224,16 @@ class Jobs:
             if job.name == wanted.name or job.run == wanted.run:
                 self.require_ended(job)
         number = 1 + max((job.number for job in before if job.name == wanted.name), default=0)
-        if wanted.resume:  # The stored run keeps the functions and files that earlier commands gave it.
-            earlier = (path for job in before if job.run == wanted.run for path in job.named_paths)
-            wanted = replace(wanted, named_paths=tuple(sorted({*wanted.named_paths, *earlier})))
+        # A stored run keeps the functions and files that earlier commands gave it, and passes them on to a fork.
+        continued = [Path(wanted.run)] if wanted.resume else []
+        continued += [Path(wanted.fork).parents[1]] if wanted.fork else []
+        earlier = (path for job in before if Path(job.run) in continued for path in job.named_paths)
+        wanted = replace(wanted, named_paths=tuple(sorted({*wanted.named_paths, *earlier})))
         metadata = {NAME: wanted.name, RUN: wanted.run, WORDS: json.dumps(wanted.words), NUMBER: str(number)}
         metadata |= {DEADLINES: json.dumps(dict(wanted.deadlines)), CHANGES: json.dumps(wanted.changes)}
         metadata[RUNTIME_ENV] = json.dumps(dict(wanted.runtime_env))
+        if wanted.fork:
+            metadata[FORK] = wanted.fork
         if wanted.working_dir is not None:
             metadata[UPLOADED_FROM] = json.dumps(str(Path(wanted.working_dir).resolve()))
             metadata[NAMED_PATHS] = json.dumps(wanted.named_paths)
@@ -495,6 +506,7 @@ def _parse_job(details: Any) -> Job:
         runtime_env=json.loads(metadata.get(RUNTIME_ENV, "{}")),
         uploaded_from=json.loads(metadata.get(UPLOADED_FROM, "null")),
         named_paths=tuple(json.loads(metadata.get(NAMED_PATHS, "[]"))),
+        fork=metadata.get(FORK, ""),
     )
 
 

@@ -1,7 +1,8 @@
-"""Builds and validates the submission of a new or resumed run."""
+"""Builds and validates the submission of a new, forked or resumed run."""
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 from quorum.configs.load import (
     apply_override,
     check_overrides,
+    given_value,
     migrated_overrides,
     override_values,
     preset_names,
@@ -23,6 +25,8 @@ from quorum.migration import migrated_arguments
 from quorum.utils.deadline import run_within
 
 from ..config_loader import load_run_config
+from ..records.fork_record import CHECKPOINT_PATH
+from ..records.run_config import stored_config
 from .client import SUBMIT_SECONDS, Job, Submission, job_variables, require_ray
 from .runtime_env import check_runtime_env, merge_runtime_envs
 from .supervisor import config_argument, resume_overrides
@@ -101,6 +105,60 @@ def submission_from_config(
     )
 
 
+def submission_of_fork(
+    checkpoint: str,
+    config: str | None,
+    overrides: Sequence[str],
+    *,
+    name: str | None,
+    retries: int,
+    working_dir: Path | None,
+    driver_cpus: float,
+    resume: bool = False,
+    runtime_env: Mapping[str, Any] | None = None,
+) -> Submission:
+    """Build the submission of a run that is forked from `checkpoint`.
+
+    This machine may not see the parent, so only the driver checks the overrides against its settings. See
+    `submission_from_config` for the other arguments.
+    """
+    if not checkpoint.startswith("/") or not CHECKPOINT_PATH.fullmatch(checkpoint):
+        raise ConfigError(
+            f"--fork needs the absolute path of a checkpoint that all nodes can read, got {checkpoint}. Give a path "
+            "such as /shared/runs/NAME/checkpoints/step-000016."
+        )
+    check_overrides(overrides)
+    run_dir = str(given_value(None, overrides, "run.dir") or "")
+    if not run_dir:
+        raise ConfigError(f"A fork from {checkpoint} needs its own directory. Add run.dir=/shared/runs/NEW.")
+    check_run_dir(run_dir)
+    source = None if config is None else _remote_config_name(config, working_dir)
+    address = [] if given_value(None, overrides, "cluster.address") else ["cluster.address=auto"]
+    words = [*filter(None, [source]), *overrides, *address]
+    refuse_secrets({"command line": words, "--name": name or ""})
+    parent = Path(checkpoint).parents[1]
+    inherited = stored_config(parent) if os.path.isfile(parent / "run.json") else None
+    deadlines = _changed_deadlines({} if inherited is None else _stop_deadlines(inherited.deadlines), overrides)
+    paths = []
+    if working_dir is not None:
+        paths += resumed_paths(source, override_values(overrides), working_dir)
+        paths += [] if inherited is None else named_paths(inherited, None, working_dir)
+    return Submission(
+        name=check_name(name or name_of_dir(run_dir)),
+        run=run_dir,
+        words=tuple(words),
+        retries=retries,
+        resume=resume,
+        working_dir=None if working_dir is None else str(working_dir),
+        env=job_variables(deadlines, working_dir) | {TRUSTED: consents()},
+        runtime_env=runtime_env or {},
+        named_paths=tuple(paths),
+        deadlines=deadlines,
+        driver_cpus=driver_cpus,
+        fork=checkpoint,
+    )
+
+
 def submission_from_job(
     job: Job,
     overrides: Sequence[str],
@@ -122,10 +180,12 @@ def submission_from_job(
     check_overrides(overrides)
     merged_env = merge_runtime_envs(job.runtime_env, runtime_env or {})
     check_runtime_env(merged_env)  # Ray reads the requirements files again, and they may have changed.
-    deadlines = _deadlines_of_job(job, overrides)
+    deadlines = _changed_deadlines(job.deadlines, overrides)
     words = migrated_overrides(migrated_arguments(job.words))
     typed = override_values([*resume_overrides(words), *job.changes, *overrides])
     newly_named = [] if working_dir is None else resumed_paths(config_argument(words), typed, working_dir)
+    # An earlier job created this run from the user's settings, unless a fork took them from its parent.
+    approvals = consents() if job.fork else EVERYTHING
     return Submission(
         name=job.name,
         run=job.run,
@@ -134,9 +194,10 @@ def submission_from_job(
         again=True,
         overrides=tuple(overrides),
         working_dir=None if working_dir is None else str(working_dir),
-        env=job_variables(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # An earlier job created this run.
+        env=job_variables(deadlines, working_dir) | {TRUSTED: approvals},
         runtime_env=merged_env,
         named_paths=tuple(sorted({*job.named_paths, *newly_named})),
+        fork=job.fork,
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
@@ -181,12 +242,12 @@ def _stop_deadlines(deadlines: DeadlineSection) -> dict[str, float]:
     return {name: getattr(deadlines, name) for name in STOP_DEADLINES}
 
 
-def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
-    """Return the timeouts, by setting name, that determine how long `job` may take to stop.
+def _changed_deadlines(earlier: Mapping[str, float], overrides: Sequence[str]) -> dict[str, float]:
+    """Return the timeouts, by setting name, that determine how long a job may take to stop.
 
-    `overrides` are applied first, for example "deadlines.save_seconds=900".
+    `overrides` are applied to the `earlier` timeouts, for example "deadlines.save_seconds=900".
     """
-    tree: dict[str, Any] = {"deadlines": dict(job.deadlines)}
+    tree: dict[str, Any] = {"deadlines": dict(earlier)}
     for word in overrides:
         apply_override(tree, word)
     return _stop_deadlines(DeadlineSection.model_validate(tree["deadlines"]))

@@ -1,6 +1,7 @@
 """The supervisor, a process that starts a submitted run's driver and restarts it after a failure.
 
-    python -m quorum.orchestration.jobs.supervisor --run DIR --retries K [--resume | --again] -- [CONFIG] [overrides]
+    python -m quorum.orchestration.jobs.supervisor --run DIR --retries K [--resume | --again] [--fork CHECKPOINT]
+        -- [CONFIG] [overrides]
 
 The supervisor imports no large package, so it is small enough to survive when the driver runs out of memory. If
 the supervisor dies, the kernel kills the driver too.
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 import argparse
 import ctypes
+import json
 import os
 import signal
 import subprocess
@@ -33,6 +35,8 @@ import psutil
 
 from quorum.host.machine import SUBMITTED_AS
 from quorum.utils.terminal import shell_quote
+
+from ..records.copy_lag import LOG_FILE as UPLOAD_LOG
 
 RETRIED = (1, 5)
 """The driver's exit codes that lead to a retry: 1 (an unexpected error) and 5 (a stage of training failed)."""
@@ -55,6 +59,8 @@ RESOURCE_WAIT_SECONDS = 3600.0
 
 During this time, restarts caused by missing resources do not count toward the retry limit.
 """
+FORK_OVERRIDE = "--fork-override="
+"""The prefix with which the fetch command gets each override that the user has given to a fork."""
 LOOK_SECONDS = 0.2
 REAP_SECONDS = 10.0
 """The longest wait for the driver's orphans to exit after a stop."""
@@ -119,6 +125,7 @@ class Supervisor:
         overrides: Sequence[str] = (),
         name: str = "",
         fetch_command: Sequence[str] = (),
+        fork: str = "",
     ) -> None:
         """Prepare to supervise a run, without starting it.
 
@@ -128,12 +135,14 @@ class Supervisor:
             command: The command that starts a driver. The arguments of `quorum train` are appended.
             overrides: Overrides for every attempt, including resumed ones.
             name: The name that `quorum resume` knows the run by, or an empty string if it has none.
-            fetch_command: The command that restores a missing run directory from its remote copy. The directory and the
-                arguments of `quorum train` are appended. If it is empty, nothing is fetched.
+            fetch_command: The command that restores a missing or outdated run directory from its remote copy. The
+                directory and the arguments of `quorum train` are appended. If it is empty, nothing is fetched.
+            fork: The checkpoint from which the run is forked, or an empty string for any other run.
         """
         self._run, self._retries, self._command = run, retries, tuple(command)
         self._overrides, self._name = tuple(overrides), name
         self._fetch_command = tuple(fetch_command)
+        self._fork = fork
         self._stopped = False
         self._working_dir = Path.cwd()
         # Record the ancestors now. The stop signal may also end the shell between Ray and this process.
@@ -148,10 +157,10 @@ class Supervisor:
             again: If the run exists, continue it and ignore those overrides. Use this when a job is submitted again, so
                 that they do not undo later changes. In both cases, the run gets the edits of a CONFIG file.
         """
-        if (resume or again) and (code := self._fetch_copy(arguments)):
+        kept = resume_overrides(arguments) if resume else []
+        if (resume or again) and (code := self._fetch_at_start(arguments, kept)):
             return code
         was_started = (resume or again) and self._is_started()
-        kept = resume_overrides(arguments) if resume else []
         if was_started and (file := _editable_file(arguments)):
             kept = [file, *kept]
         attempt, is_first, reached, missing_since = 0, True, self._latest_checkpoint(), None
@@ -199,7 +208,29 @@ class Supervisor:
         If the remote storage is unreachable, the download is retried. Starting a new run instead would discard the
         progress in the remote copy.
         """
-        if not self._fetch_command or self._is_started():
+        if self._is_started():
+            return 0
+        return self._run_fetch(self._fork_overrides(arguments) if self._fork else arguments)
+
+    def _fetch_at_start(self, arguments: Sequence[str], kept: Sequence[str]) -> int:
+        """Do the same as `_fetch_copy`, and also replace a directory whose run has continued on another node.
+
+        `kept` holds the overrides that apply to an existing run. A later retry replaces no directory, because a store
+        that changes its owner during the job has been resumed by the user.
+        """
+        if not self._is_started():
+            return self._fetch_copy(arguments)
+        if not self._fork and not (self._run / UPLOAD_LOG).exists():
+            return 0
+        return self._run_fetch([*self._fork_overrides(arguments), *kept])
+
+    def _fork_overrides(self, arguments: Sequence[str]) -> list[str]:
+        """Return a fork's arguments for the fetch command. They omit CONFIG, which may name the parent's store."""
+        overrides = arguments[1:] if config_argument(arguments) else arguments
+        return [f"{FORK_OVERRIDE}{word}" for word in overrides] if self._fork else []
+
+    def _run_fetch(self, arguments: Sequence[str]) -> int:
+        if not self._fetch_command:
             return 0
         attempt = 0
         while True:
@@ -251,9 +282,17 @@ class Supervisor:
     def _is_started(self) -> bool:
         return (self._run / "run.json").is_file()
 
+    def _has_been_resumed(self) -> bool:
+        try:
+            return bool(json.loads((self._run / "run.json").read_bytes()).get("drivers"))
+        except (OSError, ValueError):  # The driver reports a damaged file.
+            return False
+
     def _train_arguments(self, arguments: Sequence[str], kept: Sequence[str], resume: bool) -> list[str]:
         if not resume or not self._is_started():
-            return [*arguments, *self._overrides]
+            return [*(["--resume", self._fork] if self._fork else []), *arguments, *self._overrides]
+        if self._fork and not self._has_been_resumed():  # The fork's directory has only its parent's settings so far.
+            return ["--resume", str(self._run), *arguments, *self._overrides]
         # The run's stored configuration already includes the overrides that it started with.
         return ["--resume", str(self._run), *kept, *self._overrides]
 
@@ -316,6 +355,7 @@ def main(arguments: Sequence[str] | None = None, command: Sequence[str] | None =
     known = parser.add_mutually_exclusive_group()
     known.add_argument("--resume", action="store_true", help="Continue the run if it exists, with the given overrides.")
     known.add_argument("--again", action="store_true", help="Continue the run if it exists, and ignore the overrides.")
+    parser.add_argument("--fork", default="", help="The checkpoint from which a run that does not exist yet is forked.")
     parser.add_argument("--set", action="append", default=[], help="An override that also applies to resumed attempts.")
     parser.add_argument("words", nargs="*", help="The CONFIG argument and overrides for `quorum train`.")
     chosen = parser.parse_args(arguments)
@@ -323,7 +363,7 @@ def main(arguments: Sequence[str] | None = None, command: Sequence[str] | None =
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
     driver = command or (sys.executable, "-m", "quorum", "train")
     fetch = (sys.executable, "-m", "quorum.orchestration.jobs.fetch_copy")
-    supervisor = Supervisor(chosen.run, chosen.retries, driver, chosen.set, chosen.name, fetch)
+    supervisor = Supervisor(chosen.run, chosen.retries, driver, chosen.set, chosen.name, fetch, chosen.fork)
     code = supervisor.drive(chosen.words, resume=chosen.resume, again=chosen.again)
     supervisor.reap_orphans()
     return code

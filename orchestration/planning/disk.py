@@ -17,6 +17,8 @@ from quorum.utils.storage import nearest_folder
 from quorum.utils.terminal import counted
 
 from ..records.checkpoint import checkpoint_steps
+from ..records.checkpoint_files import is_shared
+from ..records.fork_record import read_trial, reference_steps
 from ..records.group_table import GroupFile, closed_files
 from .fit_suggestions import GB
 from .memory import FLOAT, HALF, checkpoint_bytes
@@ -40,29 +42,55 @@ class DiskNeed:
     """The size of one checkpoint."""
     export: float = 0.0
     num_checkpoints: int = 0
-    """The most checkpoints that are on the disk at once."""
+    """The most checkpoints that are on the disk at once, without those that another run shares."""
     num_final: int = 0
     """The number of checkpoints beside which the model is exported."""
     num_stored: int = 0
     """The number of checkpoints that a resumed run already has."""
+    inherited: float = 0.0
+    """The files that a fork copies from a parent on another disk."""
 
     @property
     def weights(self) -> float:
-        """The peak of the new checkpoints and the exported model."""
+        """The peak of the new checkpoints and the exported model, with the files that a fork copies."""
         while_saving = (self.num_checkpoints - self.num_stored) * self.checkpoint
         at_the_end = (self.num_final - self.num_stored) * self.checkpoint + self.export
-        return max(while_saving, at_the_end)
+        return self.inherited + max(while_saving, at_the_end)
 
     @property
     def total(self) -> float:
         return self.weights + self.groups + self.routes
 
 
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    """The checkpoints that a run already has. Those that it shares with a fork or a parent are not counted."""
+
+    last_step: int = 0
+    count: int = 0
+    num_protected: int = 0
+    """The number of a fork's starting points, which it keeps beside `checkpoint.keep` and `checkpoint.keep_best`."""
+
+
+def _stored_checkpoints(config: RunConfig) -> _Stored:
+    path = config.run_path
+    steps = checkpoint_steps(path)
+    if not steps:
+        return _Stored()
+    if (trial := read_trial(path)) is not None:
+        own = steps if trial.copied_bytes else []
+    else:
+        own = [step for step in steps if not is_shared(path / "checkpoints" / f"step-{step:06d}")]
+    is_protecting = config.evaluation.data or "rollback" in config.guard.actions
+    protected = set(own).intersection(reference_steps(path)) if is_protecting else set()
+    return _Stored(max(steps), len(own), len(protected))
+
+
 def planned_need(config: RunConfig, shape: ModelShape) -> DiskNeed:
     """Estimate the need of a new run from its settings alone."""
     num_prompts = len(config.evaluation.data) * (config.evaluation.max_prompts or HELD_OUT_PROMPTS)
     need = DiskNeed(_group_bytes(config, num_prompts, {}, {}), route_bytes(config, shape).on_disk)
-    return _with_weights(need, config, shape.num_parameters, shape.num_trained(config.learner.lora), [])
+    return _with_weights(need, config, shape.num_parameters, shape.num_trained(config.learner.lora), _Stored())
 
 
 def remaining_need(config: RunConfig, model: ModelFacts | None, num_evaluation_prompts: int = 0) -> DiskNeed:
@@ -70,7 +98,8 @@ def remaining_need(config: RunConfig, model: ModelFacts | None, num_evaluation_p
     path = config.run_path
     groups = _group_bytes(config, num_evaluation_prompts, closed_files(path), closed_files(path, Role.EVAL))
     routes = route_bytes(config, read_shape(config.model)).on_disk if config.replays_routing else 0.0
-    need = DiskNeed(groups, routes)
+    trial = read_trial(path)
+    need = DiskNeed(groups, routes, inherited=0 if trial is None else trial.copied_bytes)
     if model is None:
         return need
     num_parameters = num_trained = model.num_parameters or 0
@@ -80,28 +109,29 @@ def remaining_need(config: RunConfig, model: ModelFacts | None, num_evaluation_p
         except DataError:
             return need
         num_parameters, num_trained = shape.num_parameters, shape.num_trained(config.learner.lora)
-    return _with_weights(need, config, num_parameters, num_trained, checkpoint_steps(path))
+    return _with_weights(need, config, num_parameters, num_trained, _stored_checkpoints(config))
 
 
 def _with_weights(
-    need: DiskNeed, config: RunConfig, num_parameters: int, num_trained: int, stored: list[int]
+    need: DiskNeed, config: RunConfig, num_parameters: int, num_trained: int, stored: _Stored
 ) -> DiskNeed:
-    """Add the checkpoints and the export to `need`. `stored` has the steps of the run's existing checkpoints."""
+    """Add the checkpoints and the export to `need`."""
     if config.run.mode == "rollout_only":
         return need
     section = config.checkpoint
-    num_saves = _num_saves(config, max(stored, default=0))
-    num_made, num_kept = len(stored) + num_saves, section.keep + section.keep_best
+    num_saves = _num_saves(config, stored.last_step)
+    num_made = stored.count + num_saves
+    num_kept = section.keep + section.keep_best + stored.num_protected
     # A new checkpoint is written before an old one is deleted. A slow upload holds on to another.
-    num_at_once = max(num_kept, len(stored)) + 1 + bool(config.run.copy_to)
+    num_at_once = max(num_kept, stored.count) + 1 + bool(config.run.copy_to)
     width = FLOAT if config.rollout.dtype == "float32" else HALF
     return replace(
         need,
         checkpoint=checkpoint_bytes(config, num_parameters, num_trained),
         export=width * num_parameters,
         num_checkpoints=min(num_made, num_at_once),
-        num_final=min(num_made, num_kept) if num_saves else len(stored),
-        num_stored=len(stored),
+        num_final=min(num_made, num_kept) if num_saves else stored.count,
+        num_stored=stored.count,
     )
 
 
@@ -143,10 +173,16 @@ def _group_bytes(
     return num_steps * step_bytes + num_evaluations * evaluation_bytes
 
 
+def _folder_on_disk(run: Path) -> Path:
+    """Return an existing folder on the disk of a run, or of the fork for which a temporary directory stands."""
+    trial = read_trial(run)
+    return nearest_folder(run.absolute() if trial is None else trial.directory)
+
+
 def free_bytes(run: Path) -> float:
     """Return the space for a run. Its unfinished checkpoints count as free, because the next save deletes them."""
     unfinished = [file for file in run.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
-    return shutil.disk_usage(nearest_folder(run.absolute())).free + sum(file.stat().st_size for file in unfinished)
+    return shutil.disk_usage(_folder_on_disk(run)).free + sum(file.stat().st_size for file in unfinished)
 
 
 def needs_fewer_checkpoints(config: RunConfig, fewer: RunConfig, model: ModelFacts) -> bool:
@@ -166,7 +202,7 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation
         ResourceError: the checkpoints and the exported model do not fit.
     """
     need, free = remaining_need(config, model, num_evaluation_prompts), free_bytes(config.run_path)
-    has_only = f"{nearest_folder(config.run_path.absolute())} has only {format_size(free)} free"
+    has_only = f"{_folder_on_disk(config.run_path)} has only {format_size(free)} free"
     if free < need.weights:
         raise ResourceError(
             f"run.dir: the run needs {format_size(need.weights)} for {_describe_weights(need)}, but {has_only}. "
@@ -189,7 +225,8 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation
 def _describe_weights(need: DiskNeed) -> str:
     stored = f", of which it has {need.num_stored}," if need.num_stored else ""
     checkpoints = f"up to {counted(need.num_checkpoints, 'checkpoint')} of {format_size(need.checkpoint)}{stored}"
-    return f"{checkpoints} and an exported model of {format_size(need.export)}"
+    copied = f"a copy of {format_size(need.inherited)} of the parent's files, " if need.inherited else ""
+    return f"{copied}{checkpoints} and an exported model of {format_size(need.export)}"
 
 
 def _ways_to_fit(config: RunConfig) -> str:

@@ -1,4 +1,4 @@
-"""Tells whether a checkpoint has all its files, and whether another command is reading them."""
+"""Tells whether a checkpoint has all its files, and whether another command or run uses them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from pathlib import Path
 from quorum.learner.checkpoint import DIRECTORY, MANIFEST
 
 STATE_FILE = "state.json"
+UPLOAD_LINKS = ".copying"
+"""The folder of a run that holds hard links to the files being uploaded, in case the run deletes the originals."""
 
 
 def has_all_files(checkpoint: Path) -> bool:
@@ -25,6 +27,15 @@ def has_all_files(checkpoint: Path) -> bool:
     except (OSError, ValueError, TypeError, KeyError):
         return False
     return all(file.is_file() for file in files)
+
+
+def is_shared(checkpoint: Path) -> bool:
+    """Return whether another run has hard links to a checkpoint, so that pruning it frees no space."""
+    in_upload = checkpoint.parents[1] / UPLOAD_LINKS / checkpoint.name / STATE_FILE
+    try:
+        return (checkpoint / STATE_FILE).stat().st_nlink > 1 + in_upload.exists()
+    except OSError:
+        return False
 
 
 @contextmanager

@@ -10,6 +10,8 @@ from pathlib import Path
 LAG = "copy/lag_seconds"
 PENDING_FILE = ".upload-pending"
 """The name of a marker file in the run directory. It exists until the run is fully uploaded to `run.copy_to`."""
+LOG_FILE = "copying.log"
+"""The file that receives the upload process's standard error. Every run that has had a store has it, normally empty."""
 
 
 def record_copied_until(run: Path, moment: float) -> None:

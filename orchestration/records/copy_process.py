@@ -28,7 +28,7 @@ from quorum.utils.signals import signals_blocked_in_children
 from quorum.utils.storage import cleaning_up, storage_errors
 from quorum.utils.terminal import shell_quote
 
-from .copy_lag import PENDING_FILE, record_copied_until
+from .copy_lag import LOG_FILE, PENDING_FILE, record_copied_until
 from .owned_store import owner_of, read_claims
 from .remote_copy import RemoteCopy
 from .remote_owner import NotTheOwner, check_may_own, read_stored_info
@@ -59,8 +59,6 @@ MAX_FINAL_RESTARTS = 3
 NOT_THE_OWNER = 3
 """The exit code of the upload process if the store belongs to another driver."""
 _LOCK_SECONDS = 60.0
-LOG_FILE = "copying.log"
-"""The file in the run directory that receives the upload process's standard error. It is normally empty."""
 
 
 class CopyProcess:

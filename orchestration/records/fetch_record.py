@@ -18,6 +18,8 @@ class FetchRecord:
     """The directory that the fetch created, or None if it only restored lost files."""
     incarnation: int = 0
     """The run's attempt number at the fetch."""
+    host: str = ""
+    """The machine that made the fetch."""
     steps_left_in_store: tuple[int, ...] = ()
     """The steps of the checkpoints that were not downloaded. The run prunes them like its local ones."""
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import tempfile
 import uuid
+import weakref
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -16,18 +16,20 @@ from quorum.configs.load import apply_override
 from quorum.configs.places import PLACES_FILE
 from quorum.configs.schema import RunConfig
 from quorum.configs.yaml_text import write_yaml
-from quorum.host.scratch import is_writable
+from quorum.errors import DataError
 from quorum.learner.checkpoint import MANIFEST
 from quorum.types import Role
+from quorum.utils.signals import signals_postponed
 from quorum.utils.storage import storage_errors, write_atomic
 
 from . import fork_record, input_record, layout_record, remote_groups, split_record
-from .checkpoint import HASHED, checkpoint_of_step, checkpoint_steps
-from .checkpoint_files import being_read
+from .checkpoint import HASHED, checkpoint_of_step, checkpoint_steps, read_checkpoint
+from .checkpoint_files import STATE_FILE, being_read
 from .choice_files import CHOICES, LEARNED_BUDGETS
 from .code_record import CODE_FILE
 from .evaluation_identity import EVALUATED_ON
-from .fork_record import ForkRecord
+from .fork_folders import folder_beside, folder_on_disk_of
+from .fork_record import ForkRecord, ForkTrial
 from .group_table import list_group_files
 from .guard_record import GuardRecord
 from .jsonl import FILE_NAME as LEDGER
@@ -53,7 +55,7 @@ class ForkFiles:
     def __init__(
         self, record: ForkRecord, config: RunConfig, edits: Sequence[str], stretches: Sequence[Stretch]
     ) -> None:
-        """Find the checkpoint, or raise DataError.
+        """Find the checkpoint, or raise DataError. A live parent keeps it until `create` or `release` is called.
 
         Args:
             config: the parent's settings at the checkpoint.
@@ -63,8 +65,19 @@ class ForkFiles:
         self.record = record
         self.parent = Path(record.parent)
         self._config, self._edits, self._stretches = config, edits, stretches
+        locks = ExitStack()
+        self.release = weakref.finalize(self, locks.close)
+        """Lets the parent prune the inherited checkpoints again."""
+        self._steps = [step for step in checkpoint_steps(self.parent) if step < record.step] + [record.step]
+        for checkpoint in self._checkpoints():
+            locks.enter_context(being_read(checkpoint))
         self._checkpoint, self.state = checkpoint_of_step(self.parent, record.step)
         self._has_other_data = False
+
+    def _checkpoints(self) -> list[Path]:
+        """Return the parent's checkpoint and the earlier ones, which a rollback or the selection may need."""
+        steps = (step for step in self._steps if step >= self.record.origin_step)
+        return [self.parent / "checkpoints" / f"step-{step:06d}" for step in steps]
 
     def take_other_data(self, held_out: Collection[str], trained: Collection[str]) -> None:
         """Make the fork begin at its checkpoint, without the parent's evaluations and earlier checkpoints.
@@ -82,21 +95,33 @@ class ForkFiles:
 
     @contextmanager
     def trial(self, path: Path) -> Iterator[Path]:
-        """Yield a temporary fork without weights, for the checks. It lies beside `path`, on the same disk."""
-        with _temporary_folder(path) as folder:
+        """Yield a temporary fork without weights, for the checks. It lies beside `path`."""
+        with folder_beside(path) as folder:
             with storage_errors(path):
                 self._write(folder, is_trial=True)
+            write_record(folder / fork_record.TRIAL_FILE, ForkTrial(path, self._bytes_to_copy(path)))
             yield folder
+
+    def _bytes_to_copy(self, path: Path) -> int:
+        """Return the size of the inherited checkpoints and groups, or 0 if `path` can share them by hard links."""
+        with folder_on_disk_of(path) as folder, suppress(OSError):
+            os.link((self._checkpoint / STATE_FILE).resolve(), folder / STATE_FILE)
+            return 0
+        groups = (file for file in list_group_files(self.parent) if file.is_closed)
+        files = [file.path for file in groups if self._is_inherited(file.step, file.branch, file.role)]
+        files += [file for checkpoint in self._checkpoints() for file in checkpoint.rglob("*")]
+        return sum(file.stat().st_size for file in files if file.is_file())
 
     def create(self, path: Path) -> None:
         """Create the fork in the vacant directory `path`. It counts as a run only once it is complete."""
-        with _temporary_folder(path) as folder, storage_errors(path):
-            self._write(folder, is_trial=False)
+        with folder_on_disk_of(path) as folder, storage_errors(path):
+            try:
+                self._write(folder, is_trial=False)
+            finally:
+                self.release()
             if not is_vacant(path):
                 raise already_exists_error(path)
-            path.mkdir(parents=True, exist_ok=True)  # An empty directory may be a mount point, so it is not replaced.
-            for entry in sorted(folder.iterdir(), key=lambda entry: entry.name == "run.json"):
-                shutil.move(entry, path / entry.name)
+            _move_into(folder, path)
 
     def _write(self, folder: Path, *, is_trial: bool) -> None:
         for name in SUBDIRECTORIES:
@@ -120,16 +145,20 @@ class ForkFiles:
         write_atomic(folder / "run.json", json.dumps(asdict(info) | fields | identity | own, indent=2) + "\n")
 
     def _link_checkpoints(self, folder: Path, *, with_weights: bool) -> None:
-        """Add the checkpoint and the earlier ones, which a rollback or the selection may need."""
-        for step in (
-            step for step in checkpoint_steps(self.parent) if self.record.origin_step <= step <= self.record.step
-        ):
-            source = self._checkpoint.with_name(f"step-{step:06d}")
-            with being_read(source):
-                checkpoint_of_step(self.parent, step)  # A live parent may have pruned it meanwhile.
-                files = source.rglob("*") if with_weights else (source / name for name in (*HASHED, MANIFEST))
-                for file in filter(Path.is_file, files):
-                    _link(file, folder / file.relative_to(self.parent))
+        for source in self._checkpoints():
+            files = source.rglob("*") if with_weights else (source / name for name in (*HASHED, MANIFEST))
+            for file in filter(Path.is_file, files):
+                _link(file, folder / file.relative_to(self.parent))
+            if source.is_dir():  # A deletion renames the folder first, so no file was missed.
+                read_checkpoint(self.parent, source.name)
+            else:
+                shutil.rmtree(folder / "checkpoints" / source.name, ignore_errors=True)
+        start = folder / "checkpoints" / self._checkpoint.name
+        if not start.is_dir() or read_checkpoint(folder, start.name)[1] != self.state:
+            raise DataError(
+                f"Run {self.parent} has discarded {self._checkpoint.name}, for example by a rollback, while the fork "
+                "was prepared. Fork from another checkpoint."
+            )
         write_atomic(folder / "checkpoints" / "latest", f"{self._checkpoint.name}\n")
 
     def _is_inherited(self, step: int, branch: int, role: Role) -> bool:
@@ -183,15 +212,15 @@ class ForkFiles:
         write_stretches(folder, self._stretches)
 
 
-@contextmanager
-def _temporary_folder(path: Path) -> Iterator[Path]:
-    """Yield an empty folder beside `path`, or in the system's temporary folder if that place is read-only."""
-    with storage_errors(path):
-        if has_place := is_writable(path.parent):
-            path.parent.mkdir(parents=True, exist_ok=True)
-        folder = tempfile.TemporaryDirectory(".tmp", f".{path.name}.", path.parent if has_place else None)
-    with folder as name:
-        yield Path(name)
+def _move_into(folder: Path, path: Path) -> None:
+    """Make the files in `folder` the run `path`. An empty directory may be a mount point, so it is not replaced."""
+    if not path.exists():
+        folder.rename(path)
+        return
+    entries = [entry for entry in folder.iterdir() if entry.name != "lock"]
+    with signals_postponed():
+        for entry in sorted(entries, key=lambda entry: entry.name == "run.json"):
+            shutil.move(entry, path / entry.name)
 
 
 def _link(source: Path, target: Path) -> None:

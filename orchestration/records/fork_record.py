@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,7 @@ from .store import is_url
 from .stretches import read_stretches
 
 FILE_NAME = "fork.json"
+TRIAL_FILE = ".trial.json"
 CHECKPOINT_PATH = re.compile(r"(?:(.*)/)?checkpoints/step-(\d+)/*")
 
 
@@ -44,6 +46,21 @@ class ForkRecord:
             f"The run is a fork of {parent} (run {self.parent_id}) after {counted(self.step, 'step')}. Its steps "
             "include those."
         )
+
+
+@dataclass(frozen=True, slots=True)
+class ForkTrial:
+    """Tells the checks, which see a temporary fork without weights, about the disk of the real one."""
+
+    directory: Path
+    copied_bytes: int
+    """The size of the inherited files if they must be copied, or 0 if they are shared with the parent."""
+
+
+def read_trial(run_path: Path) -> ForkTrial | None:
+    """Return the record of a temporary fork, or None for any other directory."""
+    file = run_path / TRIAL_FILE
+    return read_record(file, ForkTrial) if os.path.isfile(file) else None
 
 
 def read_fork(run_path: Path) -> ForkRecord | None:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from quorum.errors import ResourceError
 
+from .late_writes import LateWrites
 from .store import OnProgress, Store
 
 FOLDER = "owners"
@@ -44,16 +45,20 @@ class OwnedStore:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.claim = ""
+        self.late_writes = LateWrites()
         self.read = store.read
         self.open = store.open
 
     def put(self, source: Path | bytes, name: str, on_progress: OnProgress = lambda num_bytes: None) -> None:
         self._check_claim()
+        self.late_writes.begin_upload(name)
         self._store.put(source, name, on_progress)
+        self.late_writes.note_upload(name, self._store.version(name))
 
     def remove(self, name: str) -> None:
         self._check_claim()
         self._store.remove(name)
+        self.late_writes.note_removal(name)
 
     def _check_claim(self) -> None:
         if read_claims(self._store)[-1:] != [self.claim]:

@@ -21,8 +21,10 @@ from quorum.learner.checkpoint import MANIFEST
 
 from . import model_folder, remote_groups, route_files
 from .checkpoint import checkpoint_steps, latest_name
-from .checkpoint_files import STATE_FILE, has_all_files
+from .checkpoint_files import STATE_FILE, UPLOAD_LINKS, has_all_files
 from .group_table import GroupFile, list_group_files
+from .late_writes import FILE_NAME as VERSIONS
+from .late_writes import LateWrites
 from .owned_store import FOLDER as OWNERS
 from .owned_store import OwnedStore, add_claim, owner_of, read_claims
 from .remote_layout import (
@@ -40,7 +42,7 @@ from .remote_layout import (
     step_of,
 )
 from .remote_logs import FOLDER as PARTS
-from .remote_logs import RemoteLog, is_log
+from .remote_logs import RemoteLog, file_of, is_log
 from .remote_owner import check_may_own, read_stored_info
 from .retired import read_retired
 from .run_dir import RunInfo, read_info
@@ -70,7 +72,8 @@ class RemoteCopy:
 
     Each call of `copy` is one round, which does the following, in order:
 
-    - It claims the store unless its driver owns it already, and lists it.
+    - It claims the store unless its driver owns it already, and lists it. What an earlier owner has overwritten counts
+      as not uploaded.
     - It deletes the remains of failed uploads, and the checkpoints whose replacements have arrived.
     - It holds on to the run's latest checkpoint, and uploads the exported model, the records and the steps.
     - It uploads that checkpoint, and then any older ones.
@@ -96,8 +99,7 @@ class RemoteCopy:
         self._logs: dict[str, RemoteLog] = {}
         # The store's list of the steps that it lacks.
         self._elsewhere: remote_groups.Index = {}
-        # Holds hard links to the files being uploaded, in case the run deletes the originals meanwhile.
-        self._links_dir = run / ".copying"
+        self._links_dir = run / UPLOAD_LINKS
 
     def copy(self, *, is_last: bool = False) -> bool:
         """Bring the remote copy up to date. After an error, the next call continues where this one stopped.
@@ -105,7 +107,7 @@ class RemoteCopy:
         With `is_last`, the run has ended, and each growing file is stored as one object.
 
         Returns:
-            False if steps remain to be copied from an earlier store.
+            False if steps remain to be copied from an earlier store, or a file was overwritten during the last round.
 
         Raises:
             NotTheOwner: the store belongs to another run or directory. Nothing has been written.
@@ -117,6 +119,7 @@ class RemoteCopy:
         if not is_described and "run.json" in self._remote:
             self._remote["run.json"] = None
         try:
+            self._remove_late_logs()
             self._copy_run()
             self._remove_replaced_logs()
             self._transfer_steps()
@@ -125,7 +128,15 @@ class RemoteCopy:
         if is_last:
             self._join_logs()
         self._save_lists()
+        if is_last and self._has_new_late_write():
+            return False
         return not self._steps_to_transfer()
+
+    def _has_new_late_write(self) -> bool:
+        """List the store again, and return whether an object has been overwritten since the round began."""
+        beyond_repair = set(self._owned.late_writes.overwritten)
+        self._list_store()
+        return not self._owned.late_writes.overwritten <= beyond_repair
 
     def _copy_run(self) -> None:
         """Upload the latest checkpoint after its steps, and delete what it replaces."""
@@ -166,29 +177,36 @@ class RemoteCopy:
             self._remote.clear()
             self._logs.clear()
             self._owned.claim = claims[-1]
+            self._owned.late_writes = LateWrites()
         return held is not None and held.driver == driver
 
     def _list_store(self) -> None:
-        """Find out which files the store has. A file that is missing there or has another size is uploaded again."""
+        """Find out which files the store has. A file that is missing there or has changed is uploaded again."""
         self._table = read_table(self._store)
         known = {**self._table, **self._remote}
-        self._listing = files_of_run(self._store, known)
-        self._logs = {name: log for name, log in self._logs.items() if log.is_listed_in(self._listing)}
+        objects = files_of_run(self._store, known)
+        self._listing = {name: found.size for name, found in objects.items()}
+        self._owned.late_writes.compare(self._store, {name: found.version for name, found in objects.items()})
+        overwritten = set(map(file_of, self._owned.late_writes.overwritten))
+        kept = {name: log for name, log in self._logs.items() if name not in overwritten}
+        self._logs = {name: log for name, log in kept.items() if log.is_listed_in(self._listing)}
         self._remote = {}
         for name, size in self._listing.items():
             if name not in (TABLE, LATEST, BEST, *_NOT_COPIED) and not name.startswith(f"{PARTS}/"):
                 signature = known.get(name)
                 is_intact = name in self._logs if is_log(name) else signature is not None and signature[0] == size
-                self._remote[name] = signature if is_intact else None
+                self._remote[name] = signature if is_intact and name not in overwritten else None
         self._checkpoints = StoredCheckpoints(self._store, self._listing)
         self._elsewhere = remote_groups.decode_index(self._store.read(remote_groups.FILE_NAME))
 
     def _save_lists(self) -> None:
-        """Record the signatures in the store, and the stored steps in the run directory."""
+        """Record the signatures and versions in the store, and the stored steps in the run directory."""
         table = {name: held for name, held in self._remote.items() if held is not None and needs_signature(name)}
         if table != self._table:
             self._owned.put(json.dumps(table).encode(), TABLE)
             self._table = table
+        if (versions := self._owned.late_writes.new_record()) is not None:
+            self._owned.put(versions, VERSIONS)
         if _read_info(self._run) is not None:
             stored = {file.path.name: self._store.url for file in self._group_files() if file.is_closed}
             urls = {**remote_groups.read_index(self._run), **self._elsewhere, **stored}
@@ -245,6 +263,11 @@ class RemoteCopy:
             names = sorted(files, key=lambda name: name == model_folder.MARKER)
             return all(self._put(folder / name, f"{_MODEL}/{name}", files[name]) for name in names)
 
+    def _remove_late_logs(self) -> None:
+        """Delete the logs that only an earlier owner has begun. Its rollback would discard this run's checkpoints."""
+        for name in [name for name in self._remote if is_log(name) and self._owned.late_writes.is_added(name)]:
+            self._remove_unless_local(name)
+
     def _remove_replaced_logs(self) -> None:
         """Delete the write-ahead logs that the run has closed, if the store has their step's Parquet file."""
         files = self._group_files()
@@ -278,9 +301,18 @@ class RemoteCopy:
             self._owned.put(manifest, f"checkpoints/{name}/{MANIFEST}")
             self._remote[f"checkpoints/{name}/{MANIFEST}"] = None
             stored.manifests[name] = manifest
+        else:
+            self._repair_checkpoint(folder)
         if is_latest:
             self._set_latest(name)
         return True
+
+    def _repair_checkpoint(self, folder: Path) -> None:
+        """Upload the files of a stored checkpoint again that an earlier owner has overwritten."""
+        for file, signature in _files(folder).items():
+            name = f"checkpoints/{folder.name}/{file}"
+            if name in self._owned.late_writes.overwritten:
+                self._put(folder / file, name, signature)
 
     def _copy_checkpoint_files(self, folder: Path) -> bool:
         """Upload all files of a checkpoint except its manifest. Return False if one of them has vanished."""
@@ -401,15 +433,18 @@ class RemoteCopy:
         """
         group = group_file(name)
         is_final = group is not None and group.is_closed and name in self._remote
-        if is_final or self._remote.get(name) == signature:
+        is_overwritten = name in map(file_of, self._owned.late_writes.overwritten)
+        if (is_final and not is_overwritten) or self._remote.get(name) == signature:
             return True
         if name in self._remote:
             self._remote[name] = None
         try:
-            if is_log(name) and not name.startswith((f"{_MODEL}/", "checkpoints/")):
-                self._log(name).update(file)
-            else:
+            if not is_log(name) or name.startswith((f"{_MODEL}/", "checkpoints/")):
                 self._upload(file, name)
+            elif is_overwritten:
+                self._log(name).replace(file)
+            else:
+                self._log(name).update(file)
         except FileNotFoundError:
             if file.exists():
                 raise

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import socket
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
@@ -15,7 +16,7 @@ from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.learner.checkpoint import MANIFEST, hash_file
 from quorum.types import Role
-from quorum.utils.ray_job import refuse_run_dir_in_upload
+from quorum.utils.ray_job import is_ray_job, refuse_run_dir_in_upload
 from quorum.utils.storage import storage_errors, write_atomic
 from quorum.utils.terminal import shell_quote
 
@@ -43,7 +44,16 @@ from .remote_owner import NotTheOwner, StoredInfo, check_may_own, read_stored_in
 from .retired import read_retired
 from .rollbacks import GUARD_FILE, Rollbacks
 from .run_config import stored_config
-from .run_dir import FETCH_FOLDER, SUBDIRECTORIES, already_exists_error, descend_from, is_locked, is_vacant, read_info
+from .run_dir import (
+    FETCH_FOLDER,
+    SUBDIRECTORIES,
+    already_exists_error,
+    descend_from,
+    is_locked,
+    is_vacant,
+    last_home,
+    read_info,
+)
 from .store import Store, store_errors
 
 _LOG = logging.getLogger(__name__)
@@ -61,7 +71,7 @@ class _StoredRun:
         self.store = store
         self.owner = owner_of(read_claims(store))
         self._table = read_table(store)
-        self._sizes = files_of_run(store, self._table)
+        self._sizes = {name: found.size for name, found in files_of_run(store, self._table).items()}
         own = (TABLE, LATEST, remote_groups.FILE_NAME)
         finished = (name for name in self._sizes if not PurePosixPath(name).name.startswith("."))
         self.names = [name for name in finished if name not in own and not name.startswith(f"{PARTS}/")]
@@ -147,6 +157,31 @@ def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
     trust.agree([remote_groups.reading_approval(store.url)])  # The user has approved uploading there.
 
 
+def names_store(overrides: Sequence[str]) -> bool:
+    """Return whether one of the overrides sets `run.copy_to`."""
+    return any(word.partition("=")[0].strip() == "run.copy_to" for word in overrides)
+
+
+def check_takeover(config: RunConfig, overrides: Sequence[str]) -> None:
+    """Raise ConfigError if a directory at another path or host would take over a store that no override names.
+
+    Such a directory may be a copy whose original cannot be seen from here. A job may change its host.
+    """
+    url, path = config.run.copy_to, config.run_path.absolute()
+    if not url or names_store(overrides):
+        return
+    home, host = last_home(path)
+    is_same_host = host in ("", socket.gethostname()) or is_ray_job()
+    if (home.resolve() == path.resolve() and is_same_host) or not holds_run(url):
+        return
+    place = home if is_same_host else f"{home} on {host}"
+    resume = f"quorum train --resume {shell_quote(path)}"
+    raise ConfigError(
+        f"run.copy_to: {url} was last written from {place}, so {path} may be a copy. To take over the store, run "
+        f"`{resume} run.copy_to={shell_quote(url)}`. To leave the store to the original, run `{resume} run.copy_to=`."
+    )
+
+
 def _check_unused(store: Store) -> None:
     names = {name for name in store.sizes() if not name.startswith(f"{OWNERS}/")}
     if names - {TABLE, remote_groups.FILE_NAME, ".run.json.tmp"}:
@@ -174,6 +209,14 @@ def holds_run(url: str) -> bool:
     store = Store(url)
     with store_errors(store):
         return read_stored_info(store) is not None
+
+
+def has_continued_elsewhere(url: str, path: Path) -> bool:
+    """Return whether the store holds the run of the directory `path`, and another directory has taken it further."""
+    store = Store(url)
+    with store_errors(store):
+        held = read_stored_info(store)
+    return held is not None and held.run_id == read_info(path).run_id and not _may_own(store, held, path)
 
 
 def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
@@ -280,7 +323,9 @@ def _download_run(stored: _StoredRun, path: Path, beside: Path) -> set[str]:
         own[LATEST] = f"{resumed}\n"
     for name, text in own.items():
         write_atomic(beside / name, text)
-    record = FetchRecord(path, read_info(beside).incarnation) if "run.json" in records else read_fetch_record(path)
+    record = read_fetch_record(path)
+    if "run.json" in records:
+        record = FetchRecord(path, read_info(beside).incarnation, socket.gethostname())
     left = sorted(step_of(name) for name in current - wanted if not (path / "checkpoints" / name).exists())
     write_record(beside / fetch_record.FILE_NAME, replace(record, steps_left_in_store=tuple(left)))
     return {*records, *names, *own, fetch_record.FILE_NAME}

@@ -14,7 +14,7 @@ from .checkpoint_files import STATE_FILE
 from .group_table import GroupFile, parse_file_name
 from .remote_logs import FOLDER as PARTS
 from .rollbacks import Rollbacks
-from .store import Store
+from .store import Store, StoredObject
 
 Signature = tuple[int, int]
 """A local file's size and modification time in nanoseconds."""
@@ -36,9 +36,9 @@ def read_table(store: Store) -> dict[str, Signature]:
         return {}
 
 
-def files_of_run(store: Store, table: Collection[str]) -> dict[str, int]:
-    """Return the size in bytes of each of a run's objects, by name. Another run in a subfolder is left out."""
-    found = store.sizes()
+def files_of_run(store: Store, table: Collection[str]) -> dict[str, StoredObject]:
+    """List a run's objects, by name. Another run in a subfolder is left out."""
+    found = store.listing()
     return {name: found[name] for name in found if name in table or "/" not in name or name.startswith(_FOLDERS)}
 
 

@@ -39,6 +39,11 @@ def part_names(name: str, sizes: Mapping[str, int]) -> list[str]:
     return names
 
 
+def file_of(part: str) -> str:
+    """Return the name of the file to which a stored object belongs."""
+    return part.removeprefix(f"{FOLDER}/").rpartition("/")[0] if part.startswith(f"{FOLDER}/") else part
+
+
 def _part_name(name: str, offset: int) -> str:
     return f"{FOLDER}/{name}/{offset:015d}" if offset else name
 
@@ -89,6 +94,13 @@ class RemoteLog:
                 self._append(new)
         if not self._is_stored:
             self._append(b"")
+
+    def replace(self, file: Path) -> None:
+        """Store `file` without the rows that another driver has added."""
+        local = file.read_bytes()
+        if self._name.endswith(_TEXT):
+            local = local[: local.rfind(b"\n") + 1]
+        self._store_whole(local, len(local))
 
     def join(self, file: Path) -> None:
         """Replace the parts with one object. `file` must have stopped growing."""
@@ -142,9 +154,13 @@ class RemoteLog:
         else:
             content = local
             self._remove_parts()
+        self._store_whole(content, len(local))
+
+    def _store_whole(self, content: bytes, num_local_bytes: int) -> None:
         self._store.put(content, self._name)
+        self._is_stored = True
         self._size = self._last_size = len(content)
-        self._sent, self._tail = len(local), content[-MIN_PART_BYTES:]
+        self._sent, self._tail = num_local_bytes, content[-MIN_PART_BYTES:]
         self._remove_parts()
         self._on_progress(len(content))
 

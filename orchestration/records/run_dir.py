@@ -6,6 +6,7 @@ import fcntl
 import json
 import os
 import shutil
+import socket
 import subprocess
 import time
 import uuid
@@ -56,8 +57,12 @@ TRACKERS_FILE = "sinks.json"
 """The file in the run directory that records what each experiment tracker has received, for use after a resume."""
 FETCH_FOLDER = ".fetched.tmp"
 """The folder that receives a remote copy before its files move into an existing, empty run directory."""
-# A new volume has the first of these entries. A start that failed can leave the others.
-_IN_EMPTY_DIRECTORY = frozenset({"lost+found", "lock", FETCH_FOLDER})
+FORK_FOLDER = ".forked.tmp"
+"""The same for the files of a fork."""
+OUTDATED_FOLDER = ".outdated"
+"""The folder that keeps a directory's files after the run has continued elsewhere."""
+IN_EMPTY_DIRECTORY = frozenset({"lost+found", "lock", FETCH_FOLDER, FORK_FOLDER, OUTDATED_FOLDER})
+"""The entries that belong to no run. A new volume has the first of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +112,8 @@ class RunInfo:
     """The stored form of `lineage`. It is empty until the first resume."""
     reached_hours: float = 0.0
     """The value of `run.max_hours` that has ended the run, or 0 if none has."""
+    host: str = ""
+    """The name of the latest driver's machine. It is empty in runs up to release 0.10."""
     final_step: int | None = None
     """The number of steps after which training has ended, or None while it may go on. Later rows are superseded."""
 
@@ -340,14 +347,14 @@ def end_state(error: BaseException | None) -> str:
 def is_vacant(path: Path) -> bool:
     """Return whether a new run may use `path`, because nothing is there or it is an empty directory."""
     try:
-        return _IN_EMPTY_DIRECTORY.issuperset(os.listdir(path))
+        return IN_EMPTY_DIRECTORY.issuperset(os.listdir(path))
     except OSError:
         return not os.path.exists(path)
 
 
 def _remove_run_files(path: Path) -> None:
     """Empty a directory again after a run could not be created in it."""
-    for name in set(os.listdir(path)) - _IN_EMPTY_DIRECTORY:
+    for name in set(os.listdir(path)) - IN_EMPTY_DIRECTORY:
         if name in SUBDIRECTORIES:
             (path / name).rmdir()
         else:
@@ -429,6 +436,16 @@ def original_of(path: Path) -> Path | None:
     return fetched.run_dir if _also_holds_run(fetched.run_dir, path, info) else None
 
 
+def last_home(path: Path) -> tuple[Path, str]:
+    """Return the directory and the host at which the run was last started or fetched. An unknown host is empty."""
+    info = read_info(path)
+    fetched = read_fetch_record(path)
+    if fetched.run_dir is not None and fetched.incarnation == info.incarnation:
+        return fetched.run_dir, fetched.host
+    history = read_places(path).history
+    return history[-1].run_dir if history else path, info.host
+
+
 def _other_home(path: Path, info: RunInfo, places: Places) -> Path | None:
     """Return the directory in which the run last ran, if it is not `path` and still holds the run."""
     if not places.history:
@@ -456,6 +473,7 @@ def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str
         "incarnation": incarnation,
         "address": config.cluster.address,
         "driver_pid": os.getpid(),
+        "host": socket.gethostname(),
         "started_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "quorum_version": __version__,
         "submitted_as": os.environ.get(SUBMITTED_AS, ""),

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from quorum.errors import ConfigError, QuorumError, ResourceError, one_line
 
@@ -18,11 +18,21 @@ _PACKAGES = {
 """The package of each object store's protocol. These stores need no folders, and replace an object atomically."""
 _GET_OPTIONS = {"s3fs": {"max_concurrency": 1}}
 """s3fs continues a download after a dropped connection only if it reads the file as one stream."""
+_VERSION_KEYS = ("ETag", "generation", "etag", "mtime")
+"""The detail that changes when an object is replaced, in s3fs, gcsfs, adlfs and a mounted folder."""
 
 # A file:// store is written in chunks of this size, so that progress is visible within a file.
 _CHUNK_BYTES = 8 << 20
 OnProgress = Callable[[int], None]
 """Called when an upload advances, with the number of bytes sent since the previous call."""
+
+
+class StoredObject(NamedTuple):
+    """An entry of a store's listing."""
+
+    size: int
+    version: str
+    """The object's ETag, generation or modification time. It is empty if the store reports none."""
 
 
 def is_url(text: str) -> bool:
@@ -67,12 +77,23 @@ class Store:
             )
 
     def sizes(self, folder: str = "") -> dict[str, int]:
-        """Return the size in bytes of every file, by its name in `folder`. Names that lead out of it are skipped."""
+        """Return the size in bytes of every file, by its name in `folder`."""
+        return {name: found.size for name, found in self.listing(folder).items()}
+
+    def listing(self, folder: str = "") -> dict[str, StoredObject]:
+        """Return every file, by its name in `folder`. Names that lead out of it are skipped."""
         top = f"{self._root}/{folder}".rstrip("/")
         found: Mapping[str, Mapping[str, Any]] = self._files.find(top, detail=True)
         start = len(top) + 1
-        sizes = {path[start:]: int(facts["size"]) for path, facts in found.items()}
-        return {name: size for name, size in sizes.items() if {"", ".."}.isdisjoint(name.split("/"))}
+        objects = {path[start:]: StoredObject(int(facts["size"]), _version(facts)) for path, facts in found.items()}
+        return {name: one for name, one in objects.items() if {"", ".."}.isdisjoint(name.split("/"))}
+
+    def version(self, name: str) -> str:
+        """Return the version that a listing would show for a file, or "" if the file does not exist."""
+        try:
+            return _version(self._files.info(f"{self._root}/{name}"))
+        except FileNotFoundError:
+            return ""
 
     def read(self, name: str) -> bytes | None:
         """Return the content of a small file, or None if it does not exist."""
@@ -91,6 +112,8 @@ class Store:
         path = PurePosixPath(self._root, name)
         # Object stores publish an object atomically. A file system needs a temporary file and a rename.
         beside = str(path.with_name(f".{path.name}.tmp") if self._is_local else path)
+        if self._is_local:  # A stalled writer may still have the temporary file open.
+            Path(beside).unlink(missing_ok=True)
         if isinstance(source, bytes):
             self._files.pipe_file(beside, source)
         elif self._is_local:  # fsspec's local file system ignores callbacks.
@@ -120,6 +143,12 @@ class Store:
             with suppress(OSError):
                 for folder in PurePosixPath(name).parents[:-1]:
                     os.rmdir(self._root / folder)
+
+
+def _version(facts: Mapping[str, Any]) -> str:
+    """Extract the version from fsspec's details of an object. Azure quotes an ETag only in some responses."""
+    version = next((facts[key] for key in _VERSION_KEYS if facts.get(key)), "")
+    return str(version).strip('"')
 
 
 def _progress_callback(on_progress: OnProgress) -> Any:

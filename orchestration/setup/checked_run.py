@@ -20,8 +20,9 @@ from ..records.fork_record import run_of_checkpoint
 from ..records.input_record import BASE_MODEL, InputRecord
 from ..records.layout_record import LayoutRecord
 from ..records.origins import Origins
-from ..records.remote_fetch import check_copy_to
+from ..records.remote_fetch import check_copy_to, check_takeover
 from ..records.run_config import last_config
+from ..records.store import is_url
 from ..records.stretches import Stretch
 from ..records.trained_questions import inherited_questions
 from .choosers.draft import Progress
@@ -93,6 +94,8 @@ def check_run(
         checked = replace(checked, notes=(*checked.notes, *label_notes(run.resumed, inputs.labels)))
     if purpose == "train":
         check_copy_to(run.config, new_run=run.resumed is None)
+        if run.resumed and not is_url(str(resume)):
+            check_takeover(run.config, overrides)
         run = replace(run, config=with_split_ids(run.config))
     assert run.machine is not None and run.layout is not None, "The checks refuse a run whose machine is unknown."
     started = CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs)
@@ -112,6 +115,7 @@ def _check_fork(
         try:
             run = check_run(source, others, trial)
         except QuorumError as error:
+            files.release()
             _rename_in(error, str(trial), str(parent))
             raise
         if run.stretch is not None and run.stretch.has_other_data:

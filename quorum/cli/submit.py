@@ -53,7 +53,8 @@ _PROGRESS_LINE = re.compile(r"^\[[\d:]+\] (step \d+/\d+: .*|.* \(\d+ s\)(?:; .*)
 
 def submit(
     config: Annotated[
-        str | None, typer.Argument(help="Preset name, or YAML file in the working directory. Optional with --model.")
+        str | None,
+        typer.Argument(help="Preset name, or YAML file in the working directory. Optional with --model or --fork."),
     ] = None,
     overrides: Annotated[
         list[str] | None,
@@ -76,6 +77,14 @@ def submit(
             help="Continue the run in run.dir or run.copy_to if it exists, with the overrides and any edits of CONFIG.",
         ),
     ] = False,
+    fork: Annotated[
+        str | None,
+        typer.Option(
+            "--fork",
+            metavar="CHECKPOINT",
+            help="Fork the run from RUN/checkpoints/step-N, an absolute path that all nodes share. Needs run.dir=NEW.",
+        ),
+    ] = None,
     env: Env = None,
     runtime_env: RuntimeEnvOption = None,
     model: Model = None,
@@ -94,20 +103,21 @@ def submit(
     cluster's nodes.
     """
     from quorum.orchestration.jobs.client import Jobs
-    from quorum.orchestration.jobs.submissions import submission_from_config
+    from quorum.orchestration.jobs.submissions import submission_from_config, submission_of_fork
 
     from ..inputs.job_paths import path_in_job
     from ..inputs.options import with_options
 
     upload, environment = parse_job_options(working_dir, runtime_env, env)
     config, overrides = split_arguments(config, overrides)
-    if config is None and model is None and not overrides:
+    if config is None and model is None and not overrides and fork is None:
         raise ConfigError("There is nothing to submit. Name a preset or a YAML file, or pass --model and --data.")
-    wanted = submission_from_config(
+    locate = partial(path_in_job, upload, environment)
+    words = with_options(config, overrides, model=model, data=data, gpus=gpus, is_resumed=bool(fork), locate=locate)
+    build = submission_from_config if fork is None else partial(submission_of_fork, fork)
+    wanted = build(
         config,
-        with_options(
-            config, overrides, model=model, data=data, gpus=gpus, locate=partial(path_in_job, upload, environment)
-        ),
+        words,
         name=name,
         retries=retries,
         working_dir=upload,

@@ -167,3 +167,29 @@ def test_a_directory_is_found_by_the_name_of_a_submitted_run(
     assert run_directory("a") == folder / "a"
     with pytest.raises(ConfigError, match="no run directory with that name either"):
         run_directory("b")
+
+
+CHECKPOINT = "/shared/a/checkpoints/step-000004"
+
+
+def test_fork_is_submitted_and_resumed_with_the_files_of_its_parent(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
+    for name in ("old.jsonl", "new.jsonl"):
+        (folder / name).write_text("{}")
+    jobs.submit(replace(WANTED, working_dir=".", named_paths=("old.jsonl",)))
+    done = quorum("submit", "--fork", CHECKPOINT, "run.dir=/shared/b", "--data", "new.jsonl", "--no-wait")
+    assert done.exit_code == 0, done.output
+    ray.end("quorum-b-1", "FAILED")
+    assert quorum("resume", "b", "--no-wait").exit_code == 0
+    for sent in ray.sent[1:]:
+        assert f"--fork {CHECKPOINT} -- run.dir=/shared/b" in sent["entrypoint"]
+        assert json.loads(sent["metadata"]["quorum_named_paths"]) == ["new.jsonl", "old.jsonl"]
+        assert sent["runtime_env"]["env_vars"]["QUORUM_TRUSTED"] != "all"
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [([CHECKPOINT], "needs its own directory"), (["/shared/a", "run.dir=/shared/b"], "path of a checkpoint")],
+)
+def test_incomplete_fork_is_refused(ray: FakeRay, words: list[str], message: str) -> None:
+    refused = quorum("submit", "--fork", *words)
+    assert refused.exit_code == 2 and message in refused.output and not ray.sent

@@ -280,3 +280,38 @@ def test_driver_receives_the_submitted_run_name(tmp_path: Path) -> None:
     supervised = supervisor.Supervisor(tmp_path, 0, [sys.executable, "-c", code], name="a")
     assert supervised.drive(["x"]) == 0
     assert (tmp_path / "name").read_text() == "a"
+
+
+def commands_of(run: Path, monkeypatch, drivers: list[str | None], *, again: bool, fork: str = "") -> list[str]:
+    """Return the commands of a job whose drivers fail in turn, and leave these contents of `run.json`."""
+    supervised, commands = supervisor.Supervisor(run, 9, ["train"], fetch_command=["fetch"], fork=fork), []
+
+    def run_child(command):
+        commands.append(" ".join(command).replace(str(run), "RUN"))
+        if command[0] == "fetch" or not drivers:
+            return 0
+        if (info := drivers.pop(0)) is not None:
+            (run / "run.json").write_text(info)
+        return 5
+
+    monkeypatch.setattr(supervised, "_run_child", run_child)
+    monkeypatch.setattr(supervised, "_wait", lambda seconds: False)
+    assert supervised.drive(["my.yaml", "a.b=1"], again=again) == 0
+    return commands
+
+
+def test_only_the_start_of_a_job_checks_whether_its_directory_is_outdated(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "run.json").write_text("{}")
+    (tmp_path / "copying.log").touch()
+    assert commands_of(tmp_path, monkeypatch, ["{}"], again=True) == ["fetch RUN", *["train --resume RUN"] * 2]
+
+
+def test_fork_is_retried_with_its_overrides_until_it_has_stored_them(tmp_path: Path, monkeypatch) -> None:
+    drivers = [None, '{"drivers": []}', '{"drivers": ["a", "b"]}']
+    assert commands_of(tmp_path, monkeypatch, drivers, again=False, fork="STEP") == [
+        "train --resume STEP my.yaml a.b=1",
+        "fetch RUN --fork-override=a.b=1",
+        "train --resume STEP my.yaml a.b=1",
+        "train --resume RUN my.yaml a.b=1",
+        "train --resume RUN",
+    ]

@@ -26,12 +26,13 @@ from quorum.orchestration.records.group_table import closed_files, file_stem
 from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.orchestration.records.owned_store import owner_of, read_claims
 from quorum.orchestration.records.remote_copy import RemoteCopy
-from quorum.orchestration.records.remote_fetch import check_copy_to, fetch_run
+from quorum.orchestration.records.remote_fetch import check_copy_to, check_takeover, fetch_run
 from quorum.orchestration.records.remote_owner import NotTheOwner
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.records.store import Store
 from quorum.orchestration.setup.resume.config import resumed_config
 from quorum.types import Role
+from quorum.utils.ray_job import JOB_CONFIG
 from tests.support.checkpoints import HEALTH, Learner, state
 from tests.support.kinds import others
 from tests.support.scaling import takes_linear_time
@@ -52,9 +53,9 @@ class HookedStore(Store):
         super().__init__(url)
         self.hook = hook
 
-    def sizes(self, folder=""):
+    def listing(self, folder=""):
         self.hook("list", folder, 0)
-        return super().sizes(folder)
+        return super().listing(folder)
 
     def read(self, name):
         self.hook("read", name, 0)
@@ -91,6 +92,7 @@ class Driver:
     def resume(cls, source, *overrides):
         config, path = resumed_config(None, overrides, source)
         check_copy_to(config, new_run=False)
+        check_takeover(config, [*overrides, *([f"run.copy_to={source}"] if isinstance(source, str) else [])])
         return cls(RunDir.resume(path, config, overrides), config)
 
     @property
@@ -157,6 +159,11 @@ def resumed_step(back):
     return loop_state.step
 
 
+def assert_has_own_checkpoints(driver, store):
+    stored = contents(store / "checkpoints")
+    assert [name for name, held in contents(driver.path / "checkpoints").items() if stored.get(name) != held] == []
+
+
 class World:
     """Drivers that share a store on a volume, which misbehaves at random calls."""
 
@@ -168,11 +175,20 @@ class World:
         self.owner = self.drivers[0]
         self.floor, self.branch, self.received = 2, 0, set()
         self.capacity, self.fault_rate, self.calls_unmounted = 10**9, 0.0, 0
+        self.stall_rate, self.rival = 0.0, None
+
+    def overtake(self, stalled):
+        """Let a rival take the store and reach the same step, while a write of the `stalled` driver is in flight."""
+        self.stall_rate = 0.0
+        rival = self.fetch_and_resume()
+        self.rival = rival.train(max(0, stalled.step - rival.step)).upload()
 
     def misbehave(self, driver, operation, name, num_bytes):
         if operation == "put" and sum(map(len, contents(self.store).values())) + num_bytes > self.capacity:
             raise OSError(errno.ENOSPC, "No space left on device")
         self.calls_unmounted += 1
+        if operation in ("put", "remove") and self.chance.random() < self.stall_rate and not self.unmounted.exists():
+            self.overtake(driver)
         if self.chance.random() >= self.fault_rate:
             return
         fault = self.chance.choice(["fail", "fail", "slow", "slow", "volume", "rival"])
@@ -229,7 +245,7 @@ class World:
             with suppress(NotTheOwner):
                 check_copy_to(driver.config, new_run=False)
                 self.drivers.remove(driver.stop())
-                driver = self.owner = Driver.resume(driver.path.rename(self.new_path()))
+                driver = self.owner = Driver.resume(driver.path.rename(self.new_path()), f"run.copy_to={self.url}")
                 self.drivers.append(driver)
         elif action == "restart":
             driver.restart_upload()
@@ -240,6 +256,7 @@ class World:
     def round(self, driver):
         self.fault_rate = self.chance.choice([0.0, 0.01, 0.05])
         self.capacity = self.chance.choice([10**9, 3.5 * CHECKPOINT_BYTES, 1.5 * CHECKPOINT_BYTES])
+        self.stall_rate, self.rival = self.chance.choice([0.0, 0.0, 0.2]), None
         driver.hook = lambda *call: self.misbehave(driver, *call)
         with self.mounted():
             before = contents(self.store)
@@ -253,6 +270,9 @@ class World:
             pass
         driver.hook = lambda *call: None
         with self.mounted():
+            if self.rival is not None and self.rival.id == self.stored_owner():
+                self.rival.upload()
+                assert_has_own_checkpoints(self.rival, self.store)
             if is_deposed and len(self.drivers) == num_drivers:
                 assert contents(self.store) == before
             self.check_store()
@@ -278,7 +298,7 @@ class World:
         self.mount()
         self.check_store()
         owner = self.owner.train(2)
-        self.fault_rate, self.capacity = 0.0, 2.9 * CHECKPOINT_BYTES
+        self.fault_rate, self.stall_rate, self.capacity = 0.0, 0.0, 2.9 * CHECKPOINT_BYTES
         owner.hook = lambda *call: self.misbehave(owner, *call)
         with suppress(OSError):  # The store has room for only the two checkpoints that the run keeps.
             owner.upload()
@@ -323,12 +343,27 @@ def test_copied_directory_uploads_to_a_url_of_its_own(tmp_path):
     assert resumed_step(fetched(tmp_path / "other")) == 6 and contents(tmp_path / "store") == before
 
 
-@pytest.mark.parametrize("way", ["moved", *others("fetched")])
-def test_moved_or_fetched_directory_keeps_its_url(tmp_path, way):
+@pytest.mark.parametrize("other", ["path", "host"])
+def test_directory_at_another_place_takes_the_store_only_with_its_url(tmp_path, monkeypatch, other):
     first = Driver.start(tmp_path).train(2).upload().stop()
-    path = first.path.rename(tmp_path / "moved") if way == "moved" else fetched(tmp_path)
+    path = first.path.rename(tmp_path / "moved") if other == "path" else first.path
+    if other == "host":
+        monkeypatch.setattr("socket.gethostname", lambda: "laptop")
+    with pytest.raises(ConfigError, match=f"`quorum train --resume {path} run.copy_to={first.url}`"):
+        Driver.resume(path)
+    Driver.resume(path, f"run.copy_to={first.url}").stop()
     Driver.resume(path).train(2).upload()
     assert checkpoint_steps(tmp_path / "store") == [2, 4]
+
+
+def test_fetched_directory_and_job_keep_their_url_on_another_host(tmp_path, monkeypatch):
+    Driver.start(tmp_path).train(2).upload().stop()
+    monkeypatch.setattr("socket.gethostname", lambda: "node-2")
+    second = Driver.resume(fetched(tmp_path)).train(2).upload().stop()
+    monkeypatch.setattr("socket.gethostname", lambda: "node-3")
+    monkeypatch.setenv(JOB_CONFIG, "{}")
+    Driver.resume(second.path).train(2).upload()
+    assert checkpoint_steps(tmp_path / "store") == [4, 6]
 
 
 def test_old_driver_writes_nothing_even_after_more_attempts_than_the_new_one(tmp_path):
@@ -389,6 +424,56 @@ def test_new_owner_repairs_a_write_that_was_in_flight_when_it_took_over(tmp_path
     new[0].upload()
     back = fetched(tmp_path)
     assert resumed_step(back) == new[0].step and contents(back)["run.json"] == contents(new[0].path)["run.json"]
+
+
+LABELS = "checkpoints/step-000004/labels.json"
+
+
+def stalled_checkpoint(folder):
+    """Return a new owner at step 4, and a function that lands the old driver's stalled write of that checkpoint."""
+    old = Driver.start(folder).train(2).upload().train(2)
+    new = Driver.resume(old.url, f"run.dir={folder / 'new'}").train(2)
+    return new, lambda: Store(old.url).put(old.path / LABELS, LABELS)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_late_write_of_the_same_size_is_repaired_once(tmp_path, is_restarted):
+    new, late_write = stalled_checkpoint(tmp_path)
+    new.upload()
+    late_write()
+    if is_restarted:
+        new.restart_upload()
+    written = []
+    new.hook = lambda operation, name, _: operation in ("put", "remove") and written.append(name)
+    new.upload().upload()
+    assert_has_own_checkpoints(new, tmp_path / "store")
+    assert [name for name in written if name.startswith("checkpoints/")] == [LABELS]
+
+
+@pytest.mark.parametrize("has_guard_file", [False, True])
+def test_late_rollback_does_not_discard_the_new_owners_checkpoints(tmp_path, has_guard_file):
+    old = Driver.start(tmp_path).train(4)
+    if has_guard_file:
+        old.roll_back(4)
+    new = Driver.resume(old.upload().url, f"run.dir={tmp_path / 'new'}").upload()
+    old.roll_back(2)
+    Store(old.url).put(old.path / "guard.jsonl", "guard.jsonl")
+    new.upload()
+    assert resumed_step(fetched(tmp_path)) == 4
+
+
+def test_late_write_during_the_final_upload_is_repaired(tmp_path):
+    new, late_write = stalled_checkpoint(tmp_path)
+    new.hook = lambda *call: call[:2] == ("put", "checkpoints/step-000004/manifest.json") and late_write()
+    assert [new.mirror.copy(is_last=True) for _ in range(2)] == [False, True]
+    assert_has_own_checkpoints(new, tmp_path / "store")
+
+
+def test_store_that_lists_other_versions_is_not_repaired_without_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(Store, "version", lambda store, name: "cached")
+    run = Driver.start(tmp_path).train(2).upload().upload().upload()
+    run.hook = lambda operation, name, _: operation == "put" and pytest.fail(name)
+    assert run.mirror.copy(is_last=True)
 
 
 def test_store_without_claims_resumes_and_gets_an_owner(tmp_path):

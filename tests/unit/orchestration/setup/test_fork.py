@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import errno
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from quorum.configs.sections import changed
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.driver.pilot import is_pilot_due
-from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint
+from quorum.orchestration.planning.disk import remaining_need
+from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint, roll_back_checkpoints
+from quorum.orchestration.records.checkpoint_files import has_all_files
 from quorum.orchestration.records.fork_record import read_fork
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.jsonl import append_rows, read_rows
+from quorum.orchestration.records.remote_copy import RemoteCopy
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
+from quorum.orchestration.records.store import Store
 from quorum.orchestration.records.stretches import read_stretches
 from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.resume.fork import plan_fork
 from quorum.types import Role
 from tests.support.builders import make_completion, make_group
 from tests.support.checkpoints import checkpoints, save, state
@@ -149,3 +156,63 @@ def test_tiny_evaluation_file_joins_the_held_out_part(source, words, resume):
     run = check_run(source, [*words, "evaluation.data.0.path=tiny.jsonl"], resume)
     assert len(run.checked.evaluation.prompts) == 3 + 30 and not run.checked.num_shared
     assert run.config.selects_model and run.config.guard.on_alarm == ("stop",)
+
+
+def test_live_parent_keeps_the_checkpoint_until_the_fork_exists():
+    run = check_run(None, ["run.dir=new"], CHECKPOINT)
+    save(checkpoints(RUN, keep=1), 8)
+    run.fork.create(NEW.absolute())
+    assert checkpoint_steps(NEW) == [2, 4] and has_all_files(latest_checkpoint(NEW)[0])
+    save(checkpoints(RUN, keep=1), 10)
+    assert checkpoint_steps(RUN) == [10]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_fork_whose_checkpoint_is_rolled_back_creates_no_run(exists):
+    if exists:
+        NEW.mkdir()
+    files = plan_fork(RUN.absolute(), CHECKPOINT, [])
+    roll_back_checkpoints(RUN, 2, branch=1)
+    before = set(Path().rglob("*"))
+    with pytest.raises(DataError, match="has discarded step-000004"):
+        files.create(NEW.absolute())
+    assert set(Path().rglob("*")) == before
+
+
+def test_fork_removes_the_files_of_an_attempt_whose_machine_failed():
+    left = Path(".new.forked.tmp.0123abcd/checkpoints")
+    left.mkdir(parents=True)
+    plan_fork(RUN.absolute(), CHECKPOINT, []).create(NEW.absolute())
+    assert not list(Path().glob(".new*"))
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_disk_check_counts_what_the_fork_shares_and_copies(parent, monkeypatch, is_copied):
+    def refuse_link(source, target):
+        raise OSError(errno.EXDEV, "Invalid cross-device link")
+
+    if is_copied:
+        monkeypatch.setattr("os.link", refuse_link)
+    files = plan_fork(RUN.absolute(), CHECKPOINT, [])
+    values = {"checkpoint.keep": 2, "checkpoint.keep_best": 0, "checkpoint.every_steps": 2, "run.copy_to": ""}
+
+    def need_of(path):
+        return remaining_need(changed(parent.config, values | {"run.dir": str(path)}), parent.checked.model)
+
+    with files.trial(NEW.absolute()) as trial:
+        before = need_of(trial)
+    files.create(NEW.absolute())
+    inherited = sum(file.stat().st_size for file in NEW.glob("checkpoints/step-*/**/*") if file.is_file())
+    assert before.inherited == inherited * is_copied
+    for need in (before, need_of(NEW)):  # A copied starting point stays beside the two latest checkpoints.
+        assert (need.num_checkpoints, need.num_stored) == ((4, 2) if is_copied else (3, 0))
+
+
+def test_moved_directory_is_refused_until_its_store_is_named(parent):
+    url = parent.config.run.copy_to
+    RemoteCopy(RUN, Store(url)).copy()
+    moved = RUN.rename("moved")
+    with pytest.raises(ConfigError, match="To take over the store"):
+        check_run(None, [], moved)
+    assert check_run(None, [f"run.copy_to={url}"], moved).config.run.copy_to == url
+    assert check_run(None, [f"run.dir={moved}"], url).config.run.copy_to == url
