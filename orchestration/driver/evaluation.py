@@ -25,7 +25,7 @@ from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consisten
 from ..monitoring.tool_metrics import tool_metrics
 from ..records.evaluation_identity import record_evaluation_settings
 from ..records.fork_record import reference_steps
-from ..records.input_record import read_inputs
+from ..records.input_record import InputRecord, prompt_kind, read_inputs
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.stretches import read_stretches, values_before, with_values
 from ..setup.evaluation_passes import (
@@ -235,8 +235,9 @@ class Evaluator:
         drawn: dict[Role, list[Group]] = {role: [] for role in passes}
         count = len(self._prompts)
         model = f"the model after {counted(step, 'step')}" if step else "the base model"
-        is_watched = self._book is not None and bool(read_inputs(self._config.run_path).num_shared)
-        show_progress(f"{model} on {counted(count, 'training prompt' if is_watched else 'held-out prompt')}")
+        inputs = InputRecord() if self._book is None else read_inputs(self._config.run_path)
+        kind = prompt_kind(inputs.num_shared or 0, inputs.num_evaluation_prompts or 0)
+        show_progress(f"{model} on {counted(count, f'{kind} prompt')}")
         # All passes run together, so that the samplers wait only once for the longest completions.
         requests = [
             self._rollout.request(GroupKey(self._branch, role, index), prompt, sampling, version)

@@ -32,7 +32,7 @@ from ..planning.shape import read_model_config
 from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
 from ..records.checkpoint_files import being_read
 from ..records.evaluation_identity import attempts_with_other_passes
-from ..records.export_evidence import UNVERIFIED, had_no_gradient, is_verified, review_command
+from ..records.export_evidence import had_no_gradient, verification_line
 from ..records.fork_record import read_fork
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import needs_reference
@@ -135,8 +135,7 @@ def _write_files(
         card.write(f"\n## Selection\n\nThis directory holds {weights}{rank}.\n")
         if is_selected and 0 < step <= run.start_step:
             card.write("The parent run has trained these weights, and the fork has not improved on them.\n")
-        if not is_verified(run, step):
-            card.write(f"{UNVERIFIED} To check it, run `{review_command(run, 'RUN')}` on the run's directory.\n")
+        card.write(verification_line(run, step))
 
 
 def training_sample(config: RunConfig) -> PromptSample | None:

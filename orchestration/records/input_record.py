@@ -31,6 +31,13 @@ def write_inputs(run_path: Path, record: InputRecord) -> None:
     write_record(run_path / FILE_NAME, record)
 
 
+def prompt_kind(num_shared: int, num_prompts: int) -> str:
+    """Return the word for evaluation prompts of which the run trains on `num_shared`."""
+    if not num_shared:
+        return "held-out"
+    return "evaluation" if num_shared < num_prompts else "training"
+
+
 def read_inputs(run_path: Path) -> InputRecord:
     """Return the run's record, which is empty if the file is missing. Raise DataError for a damaged file."""
     return read_record(run_path / FILE_NAME, InputRecord) or InputRecord()

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from itertools import count
 from pathlib import Path
 
-from quorum.utils.storage import fsync_dir, remove_directory
+from quorum.utils.storage import fsync_dir, remove_directory, write_atomic
 
 from .retired import reinstate, retire
 
@@ -58,6 +58,16 @@ def install_model(staged: Path, run: Path) -> None:
         shutil.move(staged / name, folder / name)  # `model/` may be a link to another disk.
     fsync_dir(folder)
     remove_directory(staged)
+
+
+def rewrite_own_file(run: Path, name: str, text: str) -> None:
+    """Replace a text file of `model/`, unless the user has edited it. Raise OSError or StorageError on failure."""
+    folder = run / FOLDER
+    listing = _read_listing(folder)
+    if listing.get(name) != _fingerprint(folder / name):
+        return
+    write_atomic(folder / name, text)
+    write_atomic(folder / LISTING, json.dumps({**listing, name: _fingerprint(folder / name)}, indent=1) + "\n")
 
 
 def _own_files(folder: Path) -> set[str]:

@@ -76,7 +76,8 @@ class RunReader:
     @property
     def has_export(self) -> bool:
         """Whether the run has finished, and has written its model."""
-        return self.info.get("state") == "done" and self.config.run.mode != "rollout_only"
+        is_done = self.info.get("state") == "done"
+        return is_done and self.config.run.mode != "rollout_only" and not self.is_evaluation_only
 
     @cached_property
     def judged_step(self) -> int:

@@ -30,6 +30,7 @@ from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps
 from quorum.orchestration.records.checkpoint_files import STATE_FILE
 from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
+from quorum.orchestration.records.fork_record import origin_step
 from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
@@ -40,7 +41,7 @@ from quorum.orchestration.setup.evaluation_data import with_evaluated_splits
 from .. import __version__
 from ..analysis.evaluation import MANY_CUT_OFF
 from ..analysis.report.review_record import describe_fork_baseline
-from ..analysis.review.items import BASE, Item, Replies, hash_id, make_items, read_replies
+from ..analysis.review.items import BASE, Item, Replies, baseline_name, hash_id, make_items, read_replies
 from ..analysis.review.result import DEFAULT_COUNT
 from ..analysis.review.session import FOLDER, Review
 from ..configs.load import follows_other_rules
@@ -66,7 +67,8 @@ def review(
 ) -> Review:
     """Collect the greedy answers of a run's base model and checkpoints, and select the prompts to judge.
 
-    Models are started only for answers that neither the run nor an earlier review has stored.
+    In a fork with other data, the starting point stands for the base model. Models are started only for answers that
+    neither the run nor an earlier review has stored.
 
     Args:
         run: the run's directory, or its name under `runs/`.
@@ -93,41 +95,45 @@ def review(
             f"The models of {path} have no prompt in common, because they format prompts differently. Check that the "
             "base model's chat template has not changed since training."
         )
-    items, notes = _drop_trained(items, source.reader, is_kept=include_trained)
-    is_held_out = not (include_trained and notes)
-    if source.reader.start_step:
-        notes.append(describe_fork_baseline(source.reader.start_step))
+    held_out = _held_out(items, source.reader)
+    notes = _trained_notes(len(items), len(held_out), is_kept=include_trained)
+    items = items if include_trained else held_out
+    notes += describe_fork_baseline(source.reader.start_step, source.baseline)
     if not any(item.answers for item in items):
         notes.append("No completion contains an answer. Check voting.extractor and the limit on completion tokens.")
-    if (cut_off := sum(BASE in item.truncated for item in items)) >= MANY_CUT_OFF * len(items):
+    if (cut_off := sum(source.baseline in item.truncated for item in items)) >= MANY_CUT_OFF * len(items):
         longer = 4 * source.config.evaluation_completion_tokens
         notes.append(
-            f"The length limit cut off the base model on {cut_off:,} of the {len(items):,} prompts. To let it finish, "
-            f"repeat this command with evaluation.max_completion_tokens={longer}."
+            f"The length limit cut off {baseline_name(source.baseline)} on {cut_off:,} of the {len(items):,} prompts. "
+            f"To let it finish, repeat this command with evaluation.max_completion_tokens={longer}."
         )
-    return Review(path, source.config, items, count, weights, notes, is_held_out=is_held_out)
+    return Review(path, source.config, items, count, weights, notes, num_trained=len(items) - len(held_out))
 
 
-def _drop_trained(items: list[Item], reader: RunReader, *, is_kept: bool) -> tuple[list[Item], list[str]]:
-    """Remove the items that the run or an ancestor trained on, unless `is_kept`. Also return a note for the user."""
+def _held_out(items: list[Item], reader: RunReader) -> list[Item]:
+    """Return the items on which neither the run nor an ancestor has trained."""
     trained = inherited_questions(reader.path)
     texts = {item.prompt.text for item in items}
     for part in reader.groups(["prompt_text", "question_hash"]):
         trained.update(texts.intersection(part["prompt_text"].to_pylist()))
         trained.update(filter(None, part["question_hash"].to_pylist()))
     untrained = (item for item in items if not lists_question(trained, item.question_hash or ""))
-    held_out = [item for item in untrained if item.prompt.text not in trained]
-    if len(held_out) == len(items):
-        return items, []
-    fact = f"The run trained on {len(items) - len(held_out):,} of the {len(items):,} prompts."
+    return [item for item in untrained if item.prompt.text not in trained]
+
+
+def _trained_notes(num_prompts: int, num_held_out: int, *, is_kept: bool) -> list[str]:
+    """Say what happens to the prompts that were trained on. Raise DataError if no prompt is left."""
+    if num_held_out == num_prompts:
+        return []
+    fact = f"The run trained on {num_prompts - num_held_out:,} of the {num_prompts:,} prompts."
     if is_kept:
-        return items, [f"{fact} The result therefore may not hold for new prompts."]
-    if not held_out:
+        return [f"{fact} The result therefore may not hold for new prompts."]
+    if not num_held_out:
         raise DataError(
             f"{fact} Give held-out prompts with --prompts FILE. To review the training prompts themselves, as in "
             "test-time training, add --include-trained."
         )
-    return held_out, [f"{fact} They are left out. To keep them, add --include-trained."]
+    return [f"{fact} They are left out. To keep them, add --include-trained."]
 
 
 class _AnswerSource:
@@ -155,6 +161,10 @@ class _AnswerSource:
         self._has_other_answers = False
         if self._stored and not self._are_stored_answers_usable(is_named=bool(prompts)):
             self._stored, self._has_other_answers = {}, True
+        origin = origin_step(path)
+        # A fork without evaluations may have pruned its starting point.
+        self.baseline = origin if origin in {*self._stored, *checkpoint_steps(path)} else BASE
+        """The step of the model with which the others are compared."""
 
     def _are_stored_answers_usable(self, *, is_named: bool) -> bool:
         """Return whether the run's evaluations used the prompts and settings of this review.
@@ -202,7 +212,7 @@ class _AnswerSource:
         # After a resume that has not finished, model/ still holds the weights of an earlier step.
         if self.reader.info.get("state") == "done" and (self._path / "model").is_dir():
             found[self.reader.judged_step] = self._path / "model"
-        found.pop(BASE, None)
+        found = {step: weights for step, weights in found.items() if step > self.baseline}
         wanted = sorted(set(steps) or self._default_steps({*kept, last, self.reader.judged_step} & set(found)))
         if not found and self._has_other_answers:
             raise DataError(
@@ -218,13 +228,15 @@ class _AnswerSource:
         if missing := [step for step in wanted if step not in found]:
             raise DataError(
                 f"Run {self._path} has neither weights nor greedy answers for step {missing[0]}. Choose from these "
-                f"steps: {', '.join(map(str, sorted(found)))}. The base model is always included."
+                f"steps: {', '.join(map(str, sorted(found)))}. {baseline_name(self.baseline).capitalize()} is always "
+                "included."
             )
         return {step: found[step] for step in wanted}
 
     def replies(self, weights: Mapping[int, Path | None]) -> dict[int, Replies]:
-        """Return the greedy answers of the base model and of the models in `weights`, by training step."""
-        models = {BASE: None, **weights}
+        """Return the greedy answers of the baseline and of the models in `weights`, by training step."""
+        is_kept = self.baseline != BASE and self.baseline in checkpoint_steps(self._path)
+        models = {self.baseline: checkpoint_of_step(self._path, self.baseline)[0] if is_kept else None, **weights}
         stored = {step: read_replies(self._stored[step].path) for step in models if step in self._stored}
         made = {step: self._generated(step, models[step]) for step in models if step not in stored}
         for step, replies in stored.items():

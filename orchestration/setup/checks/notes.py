@@ -93,7 +93,7 @@ def size_notes(config: RunConfig, num_trained: int, num_evaluated: int, num_shar
             f"The run trains on only {counted(num_trained, 'prompt')}, so the model may just memorize its answers. "
             "Use a few hundred prompts or more."
         )
-    kind = "training prompt" if num_shared else "held-out prompt"
+    kind = "evaluation prompt" if num_shared else "held-out prompt"
     if config.selects_model and num_evaluated < FEW_PROMPTS:
         notes.append(
             f"The best model is selected on only {counted(num_evaluated, kind)}, so chance may decide. "

@@ -7,12 +7,12 @@ from quorum.orchestration.guard.selection import NO_CHECKPOINT, SAMPLED
 from quorum.orchestration.records.export_evidence import UNVERIFIED, is_verified, review_command
 from quorum.orchestration.records.jsonl import needs_reference
 from quorum.orchestration.records.model_folder import has_model
+from quorum.orchestration.records.review_conclusion import is_reviewed
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.selection_record import ACCURACY, Selection, read_selection
 
 from ...utils.terminal import counted, shell_quote
 from ..evaluation import model_name
-from .review_record import is_reviewed
 
 _MEASURES = {
     ACCURACY: "accuracy on the held-out answers",
@@ -46,7 +46,7 @@ def _describe_unverified(run: RunReader) -> list[str]:
 
 def _describe_unselected(run: RunReader) -> list[str]:
     """Say what `model/` holds if the run has not finished with a selection."""
-    if run.config.run.mode == "rollout_only":
+    if run.config.run.mode == "rollout_only" or run.is_evaluation_only:
         return []
     if run.has_export:
         reason = ", because no evaluation could rank the models" if run.config.selects_model else ""

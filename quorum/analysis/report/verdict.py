@@ -32,7 +32,7 @@ from ..evaluation import (
     model_name,
     wrong_labels_caveat,
 )
-from .review_record import describe_fork_baseline, describe_review
+from .review_record import describe_review
 from .run_view import RunView
 
 TITLE = "Did training help?"
@@ -78,9 +78,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     is_trained &= not opening
     opening = [*describe_wrong_labels(view), *opening]
     opening += _scope_sentences(view, found)
-    review = describe_review(view.path)
-    if review and view.start_step:
-        review.insert(0, describe_fork_baseline(view.start_step))
+    review = describe_review(view.path, view.start_step)
     command = ""
     if not view.evaluations:
         said = [*review] or ["Accuracy is unknown because no evaluation was scored against ground truth."]

@@ -79,14 +79,24 @@ class Item:
     """The training steps of the models whose completion reached the length limit."""
     question_hash: str | None = None
 
+    @property
+    def baseline(self) -> int:
+        """The step of the model with which the others are compared: the base model, or a fork's starting point."""
+        return min(self.chosen)
+
     def differs(self, step: int) -> bool:
-        """Return whether the model at training step `step` answers differently from the base model."""
-        return self.chosen[step] != self.chosen[BASE]
+        """Return whether the model at training step `step` answers differently from the baseline."""
+        return self.chosen[step] != self.chosen[self.baseline]
 
     @property
     def is_disputed(self) -> bool:
         """Whether any two models answer differently."""
         return any(map(self.differs, self.chosen))
+
+
+def baseline_name(step: int) -> str:
+    """Name the model with which a review compares the others."""
+    return "the base model" if step == BASE else "the fork's starting point"
 
 
 def hash_id(*parts: object) -> str:
@@ -116,11 +126,12 @@ def make_items(replies: Mapping[int, Replies], config: RunConfig) -> list[Item]:
     Of several copies of a question, only the first in that order gets an item.
 
     Args:
-        replies: the answers of the model at each training step. It must include the base model, at step 0.
+        replies: the answers of the model at each training step. The earliest is the baseline.
         config: the run's configuration, whose equivalence decides which answers are the same.
     """
-    prompts = [prompt for prompt in replies[BASE].answers if all(prompt in one.answers for one in replies.values())]
-    hashes = replies[BASE].question_hashes
+    baseline = replies[min(replies)]
+    prompts = [prompt for prompt in baseline.answers if all(prompt in one.answers for one in replies.values())]
+    hashes = baseline.question_hashes
     first: dict[str, HeldOutPrompt] = {}
     for prompt in sorted(prompts, key=lambda one: one.key):
         first.setdefault(question_of(hashes.get(prompt), prompt.text, prompt.prompt_id), prompt)

@@ -122,8 +122,9 @@ class ReviewServer(LocalServer):
             f'{_ASSET_TAGS}<header><h1>Prompt {index + 1} of {total}</h1><span class="sub">{done} judged</span>'
             f'</header><progress max="{total}" value="{done}" aria-label="Judged prompts"></progress>'
             f'<div class="card prompt"><span>{parts[0]}</span>{parts[1]}<span>{parts[2]}</span></div>{form}'
-            '<p class="note">The answers come from the base model and from checkpoints, in random order. Each '
-            f"button stores its judgement immediately, so you can stop and continue later.</p>{self._skipped_links()}"
+            '<p class="note">The answers come from the model before training and from checkpoints, in random order. '
+            "Each button stores its judgement immediately, so you can stop and continue later."
+            f"</p>{self._skipped_links()}"
         )
         return document(f"Review: prompt {index + 1} of {total}", body)
 

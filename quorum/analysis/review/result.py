@@ -8,9 +8,11 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from typing import Any, Literal
 
+from quorum.orchestration.records.export_evidence import MIN_HELD_OUT
+
 from ...stats import Interval, estimate_change, format_difference
 from ..evaluation import NO_SIGNAL, NO_SIGNAL_ADVICE, TRUNCATION_ADVICE, describe_truncation, truncation_gain
-from .items import BASE, Item
+from .items import BASE, Item, baseline_name
 from .judgements import Judgements
 
 CONFIDENCE = 0.95
@@ -21,7 +23,10 @@ TABLE_HEAD = ("model", "verdict", "change (points)", "95% interval", "changed an
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """How the greedy answers of the model at one training step compare with those of the base model."""
+    """How the greedy answers of the model at one training step compare with those of the baseline.
+
+    The baseline is the base model. In a fork with other data, the starting point stands for the base model.
+    """
 
     step: int
     verdict: Literal["better", "worse", "undecided"]
@@ -73,6 +78,8 @@ class ReviewResult:
     """False if the gradient of every training step was zero."""
     exported_step: int | None = None
     """The step of the model that the run has exported, if it has finished."""
+    baseline_step: int = BASE
+    """The step of the model that stands for the base model. It is above 0 only in a fork with other data."""
 
     @property
     def final(self) -> Comparison:
@@ -81,18 +88,20 @@ class ReviewResult:
 
     @property
     def recommended_step(self) -> int:
-        """The step with the largest gain among those shown to be better, or 0 (the base model) if there is none."""
+        """The step with the largest gain among those shown to be better, or the baseline's if there is none."""
         better = [(one.change, one.step) for one in self.comparisons if one.verdict == "better"]
-        return max(better, default=(0.0, BASE))[1]
+        return max(better, default=(0.0, self.baseline_step))[1]
 
     def headline(self) -> str:
         """State the verdict on the `final` model in one sentence."""
         final, model = self.final, f"model at step {self.final.step} is"
         why = f"greedy accuracy changed by {format_difference(Interval(final.change, final.low, final.high))}"
+        baseline = baseline_name(self.baseline_step)
         if final.verdict != "undecided":
-            said = f"the {model} {final.verdict} than the base model" + (final.caveat and f", but {final.caveat}")
+            caveat = final.caveat.replace(baseline_name(BASE), baseline)
+            said = f"the {model} {final.verdict} than {baseline}" + (caveat and f", but {caveat}")
         else:
-            said = f"it is undecided whether the {model} better than the base model"
+            said = f"it is undecided whether the {model} better than {baseline}"
             if not final.num_judged:
                 why = "no changed answer has been judged" if final.num_changed else "no held-out answer changed"
         return f"{said if self.has_signal else f'{NO_SIGNAL}, and {said}'}: {why}.".capitalize()
@@ -128,7 +137,8 @@ class ReviewResult:
         if final.num_newly_answered:
             notes.append(
                 f"At step {final.step}, {final.num_newly_answered} of the {final.num_gained} gained prompts had no "
-                "answer from the base model. Such gains may come only from learning the answer format or length limit."
+                f"answer from {baseline_name(self.baseline_step)}. Such gains may come only from learning the answer "
+                "format or length limit."
             )
         if final.verdict == "undecided" and not final.num_unknown:
             notes.append(
@@ -137,6 +147,9 @@ class ReviewResult:
                 if final.num_judged < final.num_changed
                 else "No changed answer is left to judge. For a narrower interval, give more prompts with --prompts."
             )
+        if not self.num_pending and final.num_judged < MIN_HELD_OUT:
+            more = "a larger --count" if final.num_judged < final.num_changed else "more prompts with --prompts"
+            notes.append(f"Fewer than {MIN_HELD_OUT} judged prompts cannot verify an export. Give {more}.")
         if len(self.comparisons) > 1:
             notes.append(f"The intervals are widened, so that 95% confidence applies to all {len(self.comparisons)}.")
         if self.judges:
@@ -165,7 +178,8 @@ def compare(
         count: the number of prompts that the judge was asked to judge.
         has_signal: whether any training step had a gradient.
     """
-    selected, steps = select(items, count), sorted(set(items[0].chosen) - {BASE})
+    selected = select(items, count)
+    baseline, *steps = sorted(items[0].chosen)
     confidence = 1 - (1 - CONFIDENCE) / len(steps)  # This is the Bonferroni correction.
     found = (judgements.find(item, index) for item in selected for index in range(len(item.answers)))
     return ReviewResult(
@@ -176,6 +190,7 @@ def compare(
         comparisons=tuple(_compare_step(items, selected, judgements, step, confidence) for step in steps),
         judges=dict(Counter(one.judge for one in found if one and one.is_correct is not None)),
         has_signal=has_signal,
+        baseline_step=baseline,
     )
 
 
@@ -185,14 +200,15 @@ def _compare_step(
     # The sample is fixed before any judgement. If it ended at the last judged prompt, a judge could stop after a lucky
     # streak. If it took in further prompts from earlier reviews, it would favor the answers that earlier models gave.
     sample, num_changed = [item for item in selected if item.differs(step)], sum(item.differs(step) for item in items)
+    baseline = items[0].baseline
     outcomes = [
-        (judgements.is_correct(item, item.chosen[BASE]), judgements.is_correct(item, item.chosen[step]))
+        (judgements.is_correct(item, item.chosen[baseline]), judgements.is_correct(item, item.chosen[step]))
         for item in sample
     ]
     change = estimate_change(len(items), num_changed, outcomes, confidence)
     gained = [item for item, outcome in zip(sample, outcomes, strict=True) if outcome == (False, True)]
     from_truncation = sum(
-        truncation_gain(after - before, BASE in item.truncated, step in item.truncated)
+        truncation_gain(after - before, baseline in item.truncated, step in item.truncated)
         for item, (before, after) in zip(sample, outcomes, strict=True)
         if before is not None and after is not None
     )
@@ -208,6 +224,6 @@ def _compare_step(
         num_unknown=num_unknown,
         num_gained=len(gained),
         num_lost=outcomes.count((True, False)),
-        num_newly_answered=sum(item.chosen[BASE] is None for item in gained),
+        num_newly_answered=sum(item.chosen[baseline] is None for item in gained),
         num_from_truncation=round(from_truncation),
     )

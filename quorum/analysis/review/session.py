@@ -7,15 +7,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.records.export_evidence import MIN_HELD_OUT
+from quorum.orchestration.records.export_evidence import MIN_HELD_OUT, update_card
+from quorum.orchestration.records.input_record import prompt_kind
+from quorum.orchestration.records.review_conclusion import JUDGEMENTS_FILE, OPENING, store_conclusion
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.voting.rewards.reward_calls import Function
 
 from ...utils.terminal import shell_quote
 from ..evaluation import lacks_signal
-from ..report.review_record import JUDGEMENTS_FILE, store_conclusion
 from . import judges, sheet
-from .items import BASE, Item
+from .items import BASE, Item, baseline_name
 from .judgements import Judgements
 from .result import ReviewResult, compare, select
 
@@ -38,7 +39,7 @@ class Review:
         weights: Mapping[int, Path | None],
         notes: Sequence[str] = (),
         *,
-        is_held_out: bool = True,
+        num_trained: int = 0,
     ) -> None:
         """Select the prompts to judge, and load the run's stored judgements.
 
@@ -49,12 +50,12 @@ class Review:
             count: the number of prompts to judge.
             weights: the model directory or checkpoint of each reviewed training step, or None if it no longer exists.
             notes: warnings for the user about the prompts.
-            is_held_out: False if the run has trained on any of the prompts.
+            num_trained: the number of the prompts on which the run has trained.
         """
         self.path, self.config, self.items, self.notes = path, config, items, tuple(notes)
         run = RunReader(path)
         self._count, self._weights, self._has_signal = count, weights, not lacks_signal(run)
-        self._is_held_out = is_held_out
+        self._num_trained = num_trained
         self._exported_step = run.judged_step if run.has_export else None
         self.selected = select(items, count)
         self.judgements = Judgements(path / JUDGEMENTS_FILE)
@@ -102,29 +103,30 @@ class Review:
     def compare(self) -> ReviewResult:
         """Compare each checkpoint with the base model, using the judgements made so far.
 
-        The conclusion of a complete review is stored for `quorum report`.
+        The conclusion of a complete review is stored for `quorum report` and the model card.
         """
         self.judgements.refresh()
         result = compare(self.items, self.judgements, self._count, has_signal=self._has_signal)
         result = replace(result, exported_step=self._exported_step)
         if not result.num_pending:
-            kind = "held-out" if self._is_held_out else "training"
-            basis = f"The latest review judged {result.num_selected:,} of {result.num_prompts:,} {kind} prompts."
-            store_conclusion(self.path, f"{basis} {result.headline()}", self._count, self._verified_steps(result))
+            kind = prompt_kind(self._num_trained, result.num_prompts)
+            text = f"{OPENING} {result.num_selected:,} of {result.num_prompts:,} {kind} prompts. {result.headline()}"
+            store_conclusion(self.path, text, self._count, self._verified_steps(result), result.baseline_step)
+            update_card(RunReader(self.path))
         return result
 
     def _verified_steps(self, result: ReviewResult) -> list[int]:
-        """Return the steps of the models that enough judgements of held-out prompts cover, with the base model's."""
-        if not self._is_held_out or result.num_prompts < MIN_HELD_OUT:
-            return []
-        steps = [one.step for one in result.comparisons if one.num_judged >= min(MIN_HELD_OUT, one.num_changed)]
-        return [BASE, *steps] if steps else []
+        """Return the steps of the models that enough judgements of held-out prompts cover, with the baseline's."""
+        steps = [one.step for one in result.comparisons if one.num_judged >= MIN_HELD_OUT]
+        return [result.baseline_step, *steps] if steps and not self._num_trained else []
 
     def recommendation(self, result: ReviewResult) -> str:
         """Say which model `result` recommends, and where to find its weights."""
         step, start = result.recommended_step, "Recommended so far" if result.num_pending else "Recommended"
         if step == BASE:
             return f"{start}: the base model, {self.config.model.path}. No checkpoint is shown to be better."
+        if step == result.baseline_step:
+            return f"{start}: {baseline_name(step)}, at step {step}. No later checkpoint is shown to be better."
         weights = self._weights[step]
         if weights is None:
             return f"{start}: the model at step {step}. Its weights are not in the run directory."

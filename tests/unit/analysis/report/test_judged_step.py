@@ -8,7 +8,6 @@ import pytest
 
 from quorum.analysis.inspect.server import InspectServer, RefusedForm
 from quorum.analysis.report.report import story, write_report
-from quorum.analysis.report.review_record import JUDGEMENTS_FILE, store_conclusion
 from quorum.api import RunResult
 from quorum.configs.schema import RunConfig
 from quorum.errors import DataError
@@ -18,6 +17,7 @@ from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.fork_record import ForkRecord
 from quorum.orchestration.records.input_record import InputRecord, write_inputs
 from quorum.orchestration.records.record_file import write_record
+from quorum.orchestration.records.review_conclusion import JUDGEMENTS_FILE, store_conclusion
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.selection_record import Selection, write_selection
 from quorum.types import Role
@@ -143,6 +143,7 @@ def test_directory_of_an_evaluation_has_no_training_prompts(tmp_path):
     evaluate(config, 0, ["RR"] * SIZE, "R" * SIZE)
     (config.run_path / "run.json").write_text(json.dumps({"state": "done", "prompts_hash": ""}))
     assert "its 20 evaluation prompts" in summary(config) and "training prompts" not in summary(config)
+    assert not re.search("model/|export", summary(config))
 
 
 def test_review_of_a_fork_says_that_it_includes_the_parents_gain(tmp_path):

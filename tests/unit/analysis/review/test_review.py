@@ -7,7 +7,7 @@ import json
 import shutil
 import sqlite3
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -22,10 +22,16 @@ from quorum.cli.main import run as command
 from quorum.data.ground_truth.references import load_label_table
 from quorum.errors import ConfigError, DataError, StorageError, VotingError
 from quorum.experiments.report import update_summary
+from quorum.migration import RULES
 from quorum.offline import review as reviews
+from quorum.orchestration.records import model_folder
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
+from quorum.orchestration.records.export_evidence import verification_line
+from quorum.orchestration.records.fork_record import ForkRecord
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
+from quorum.orchestration.records.record_file import write_record
+from quorum.orchestration.records.run_dir import RunInfo
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.selection_record import Selection, write_selection
 from quorum.types import Role
@@ -343,3 +349,46 @@ def test_review_judges_the_exported_model(tmp_path: Path) -> None:
     opened = reviews.review(run)
     opened.judge_with_references()
     assert opened.compare().headline().startswith("The model at step 2 is better")
+
+
+def finish_review(run: Path) -> Review:
+    opened = reviews.review(run)
+    judge(opened, opened.selected)
+    opened.compare()
+    return opened
+
+
+def test_one_judged_prompt_does_not_verify_the_export(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, changes(gained=1, same=20))
+    assert "cannot verify an export" in " ".join(finish_review(run).compare().notes())
+    assert "unverified" in story(run)
+
+
+@pytest.mark.parametrize("edit", ["", "My notes.\n"])
+def test_finished_review_replaces_unverified_in_the_card_unless_it_was_edited(tmp_path: Path, edit: str) -> None:
+    run, staged = greedy_run(tmp_path, changes(lost=12)), tmp_path / "staged"
+    staged.mkdir()
+    written = f"# Model\n{verification_line(RunReader(run), 4)}"
+    (staged / "README.md").write_text(written)
+    model_folder.install_model(staged, run)
+    card = run / "model/README.md"
+    card.write_text(written + edit)
+    finish_review(run)
+    reviewed = verification_line(RunReader(run), 4)
+    assert "unverified" in written and "is worse than the base model" in reviewed
+    assert card.read_text() == (written + edit if edit else f"# Model\n{reviewed}")
+    assert ("README.md" in model_folder._own_files(run / "model")) != bool(edit)
+
+
+def test_fork_with_other_data_is_compared_with_its_starting_point(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, {0: ["3"] * 20, 2: [RIGHT] * 20, 4: ["4"] * 20})
+    for file in run.glob("groups/*step-000000*"):
+        file.unlink()
+    write_record(run / "fork.json", ForkRecord(parent="gone", parent_id="a", step=2, incarnation=0, origin_step=2))
+    info = RunInfo("b", "", 1, 0, "local", 1, "", "", state="done", readers=RULES)
+    (run / "run.json").write_text(json.dumps(asdict(info)))
+    opened = finish_review(run)
+    result = opened.compare()
+    assert result.headline().startswith("The model at step 4 is worse than the fork's starting point")
+    assert result.recommended_step == 2 and "starting point, at step 2" in opened.recommendation(result)
+    assert not opened.notes and "includes the parent's training" not in " ".join(story(run).split())

@@ -34,6 +34,7 @@ from quorum.orchestration.records.evaluation_identity import (
     record_evaluation_settings,
 )
 from quorum.orchestration.records.group_table import file_stem
+from quorum.orchestration.records.input_record import InputRecord, write_inputs
 from quorum.orchestration.records.jsonl import append_rows, needs_reference
 from quorum.orchestration.setup.checks.model_checks import check_fit
 from quorum.orchestration.setup.evaluation_passes import evaluation_passes, evaluation_sources, health_notes
@@ -257,6 +258,15 @@ def test_progress_names_the_evaluated_model(tmp_path: Path) -> None:
         evaluator.run(step, 0, show_progress=shown.append)
     base, trained = "the base model on 2 held-out prompts", "the model after 10 steps on 2 held-out prompts"
     assert shown == [base, trained]
+
+
+@pytest.mark.parametrize(("num_shared", "kind"), [(1, "evaluation"), (2, "training")])
+def test_progress_says_whether_all_prompts_are_trained_on(tmp_path: Path, num_shared: int, kind: str) -> None:
+    config, shown = configured(tmp_path, "run.num_steps=20"), []
+    evaluator = Evaluator(config, Policy(60), mock.Mock(), PROMPTS[:2], 0, 0, True)
+    write_inputs(config.run_path, InputRecord(num_shared=num_shared, num_evaluation_prompts=2))
+    evaluator.run(0, 0, show_progress=shown.append)
+    assert shown == [f"the base model on 2 {kind} prompts"]
 
 
 def test_greedy_pass_changes_neither_metrics_nor_hashes(tmp_path: Path) -> None:
