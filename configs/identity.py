@@ -79,6 +79,23 @@ _OPERATIONAL = (
 )
 """Settings and sections that may change on resume, and do not decide what the run learns."""
 
+RESIZABLE = frozenset(
+    {
+        "cluster.colocate",
+        "rollout.num_samplers",
+        "rollout.tensor_parallel_size",
+        "rollout.fleet",
+        "learner.num_ranks",
+        "learner.zero_stage",
+        "learner.gradient_checkpointing",
+        "learner.offload",
+        "learner.max_tokens_per_micro_batch",
+        "voting.service.num_replicas",
+        "sync.bucket_mib",
+    }
+)
+"""The settings that follow from the GPUs, and that change the training only by rounding."""
+
 SAMPLING = (
     "rollout.completions_per_prompt",
     "rollout.max_completion_tokens",

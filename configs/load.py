@@ -18,7 +18,7 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from quorum.errors import ConfigError, nearest
-from quorum.migration import has_other_rules, migrated_config, migrated_settings
+from quorum.migration import RULES, corrected_settings, migrated_settings, with_added_settings
 from quorum.registry import Registry
 from quorum.utils.text_files import read_text
 from quorum.utils.trees import flattened
@@ -57,7 +57,6 @@ def load_config(
     overrides: Sequence[str] = (),
     registries: Mapping[str, Registry] | None = None,
     *,
-    stored: tuple[Path, Sequence[str]] | None = None,
     allows_conflicts: bool = False,
 ) -> RunConfig:
     """Load and validate a run's configuration.
@@ -71,8 +70,6 @@ def load_config(
             the next free index appends.
         registries: Plug-in registries keyed by the dotted name of their setting, such as "voting.rule". The modules in
             `run.plugins` are imported before lookup. If None, plug-ins are not validated.
-        stored: For a resume, (run directory, the user's edits of `source` as overrides). The edits and `overrides`
-            then apply to the run's settings. If the run adds code, a download or an upload, the user must approve it.
         allows_conflicts: Whether settings may conflict, because the caller will choose some of them again.
 
     Returns:
@@ -84,53 +81,88 @@ def load_config(
             found. Plug-in names and options are checked only after the other settings are valid.
     """
     tree, problems = _read_source(source)
-    home = stored[0] if stored else trust.run_of_config(source)
-    held = stored_values(home)
-    refuse_secret_overrides(overrides, held)  # This comes first, because other errors repeat the values.
+    if (home := trust.run_of_config(source)) and not problems:
+        return load_stored(home, tree, overrides, registries, allows_conflicts=allows_conflicts)
+    refuse_secret_overrides(overrides)  # This comes first, because other errors repeat the values.
     if not isinstance(source, RunConfig):  # A loaded configuration may be that of a stored run.
-        refuse_secrets(tree, stored=held)
-    base = deepcopy(tree)
-    if trust.run_of_config(source) and not problems:
-        _drop_commit_of_other_model(tree, overrides)
-    if stored and source is not None and not problems:
-        tree, problems = _resumed_tree(*stored, overrides)
-    else:
-        problems += _apply_overrides(tree, overrides)
+        refuse_secrets(tree)
+    problems += _apply_overrides(tree, overrides)
     if problems and not tree:
         raise ConfigError(problems)
     config, found = _validate(tree, allows_conflicts=allows_conflicts)
-    problems.extend(found)
+    return _approved(config, [*problems, *found], source, overrides, registries, allows_conflicts)
+
+
+def load_stored(
+    home: Path,
+    saved: Mapping[str, Any],
+    overrides: Sequence[str] = (),
+    registries: Mapping[str, Registry] | None = None,
+    *,
+    source: str | Path | RunConfig | None = None,
+    edits: Sequence[str] = (),
+    allows_conflicts: bool = False,
+) -> RunConfig:
+    """Load the nested settings `saved` of the run in `home`. If they add code or a transfer, they need approval.
+
+    `source` is the preset, file or configuration that a resume names, and `edits` are its changes as overrides. See
+    `load_config` for the rest.
+    """
+    held = [value for _, value in flattened(saved)]
+    refuse_secret_overrides(overrides, held)
+    given, problems = _read_source(source)
+    if not isinstance(source, RunConfig):
+        refuse_secrets(given, stored=held)
+    base = deepcopy(dict(saved))
+    _anchor_shipped_paths(base)
+    _drop_commit_of_other_model(base, overrides)
+    tree = deepcopy(base)
+    problems += _apply_overrides(tree, [*edits, *overrides])
+    tree = tree if source is None else with_saved_fields(tree, base)
+    config, found = _validate(tree, allows_conflicts=allows_conflicts)
     if config is not None:
-        if home:
-            config = read_places(home).with_moved_paths(home, config, overrides)
-        if stored:
-            trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
-        is_saved_and_run = trust.run_of_config(source) and registries is not None
-        if overrides and is_saved_and_run and (saved := _with_placeholders(base, ())):
-            trust.agree_to_new_options(saved, config)
-        _ask_for_approval(config, source, overrides, is_used=registries is not None)
-        problems.extend(_check_plugins(config, registries, allows_conflicts) if registries is not None else [])
-    if problems or config is None:
+        config = read_places(home).with_moved_paths(home, config, overrides)
+        if source is not None:
+            trust.ask_about_stored(home, config, _with_placeholders(given, overrides), overrides)
+        elif overrides and registries is not None and (before := _with_placeholders(base, ())):
+            trust.agree_to_new_options(before, config)
+    named = home / trust.VIEW_FILE if source is None else source
+    return _approved(config, [*problems, *found], named, overrides, registries, allows_conflicts)
+
+
+def _approved(
+    config: RunConfig | None,
+    problems: Sequence[str],
+    source: str | Path | RunConfig | None,
+    overrides: Sequence[str],
+    registries: Mapping[str, Registry] | None,
+    allows_conflicts: bool,
+) -> RunConfig:
+    """Check the approvals and the plug-ins of `config`. Raise ConfigError with these and the earlier `problems`."""
+    if config is None:
+        raise ConfigError(list(dict.fromkeys(problems)))
+    if not isinstance(source, RunConfig):  # A loaded configuration was already checked for approval.
+        trust.ask(config, source, overrides, is_used=registries is not None)
+    elif overrides and registries is not None:
+        trust.agree_to_named(trust.needs(config), overrides)
+    if registries is not None:
+        problems = [*problems, *_check_plugins(config, registries, allows_conflicts)]
+    if problems:
         raise ConfigError(list(dict.fromkeys(problems)))
     return config
 
 
-def _ask_for_approval(
-    config: RunConfig, source: str | Path | RunConfig | None, overrides: Sequence[str], *, is_used: bool
-) -> None:
-    if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
-        trust.ask(config, source, overrides, is_used=is_used)
-    elif overrides and is_used:
-        trust.agree_to_named(trust.needs(config), overrides)
+def whole_tree(source: str | Path | RunConfig) -> dict[str, Any]:
+    """Return the nested settings of `source`, including those of its presets. Raise ConfigError if it is malformed."""
+    tree, problems = _read_source(source)
+    if problems:
+        raise ConfigError(problems)
+    return tree
 
 
-def _resumed_tree(home: Path, edits: Sequence[str], overrides: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
-    """Apply the user's changes to the settings of a stored run. Return (nested settings, error messages)."""
-    saved, problems = _read_source(home / "config.yaml")
-    _drop_commit_of_other_model(saved, overrides)
-    tree = deepcopy(saved)
-    problems += _apply_overrides(tree, [*edits, *overrides])
-    return with_saved_fields(tree, saved), problems
+def is_preset(source: str | Path | RunConfig) -> bool:
+    """Return whether `source` is a built-in preset, as opposed to the user's own file or configuration."""
+    return not isinstance(source, RunConfig) and find_file(source).resolve().is_relative_to(PRESET_DIR.resolve())
 
 
 def own_tree(source: str | Path | RunConfig) -> dict[str, Any]:
@@ -181,12 +213,14 @@ def _drop_commit_of_other_model(tree: dict[str, Any], overrides: Sequence[str]) 
 
 def stored_values(home: Path | None) -> list[Any]:
     """Return the values of all settings that the run in the directory `home` has stored. None stands for a new run."""
-    return [] if home is None else [value for _, value in flattened(read_tree(home / "config.yaml")[0])]
+    if home is None or not (home / trust.VIEW_FILE).is_file():
+        return []
+    return [value for _, value in flattened(read_tree(home / trust.VIEW_FILE)[0])]
 
 
 def read_places(home: Path) -> Places:
     """Return the earlier places of the run in the directory `home`."""
-    return Places.of_run(home, lambda: read_tree(home / "config.yaml")[0])
+    return Places.of_run(home, lambda: read_tree(home / trust.VIEW_FILE)[0])
 
 
 def given_value(source: str | Path | RunConfig | None, overrides: Sequence[str], name: str) -> Any:
@@ -394,18 +428,26 @@ def read_tree(path: Path) -> tuple[dict[str, Any], list[str]]:
     """
     tree, problems = _read_sections(path)
     if tree and "extends" not in tree and _is_stored_config(path):
-        tree = migrated_config(tree, _read_run_info(path.parent))
+        tree = with_added_settings(corrected_settings(tree, _read_run_info(path.parent)))
     return tree, problems
+
+
+def read_view(home: Path) -> dict[str, Any]:
+    """Return the settings that stand in a run's `config.yaml`, with today's names. Raise ConfigError for a bad file."""
+    tree, problems = _read_sections(home / trust.VIEW_FILE)
+    if problems := [*problems, *canonicalize_names(tree)]:
+        raise ConfigError(problems)
+    return corrected_settings(tree, _read_run_info(home))
 
 
 def follows_other_rules(home: Path) -> bool:
     """Return whether the run in `home` rendered prompts or read answers by other rules than a resume would apply."""
-    return has_other_rules(_read_sections(home / "config.yaml")[0], _read_run_info(home))
+    return _read_run_info(home).get("readers") != RULES
 
 
 def _is_stored_config(path: Path) -> bool:
     """Return whether a run wrote the file `path`. A partial copy of a run may have group files but no run.json."""
-    if path.name != "config.yaml":
+    if path.name != trust.VIEW_FILE:
         return False
     return trust.run_of_config(path) is not None or any(path.parent.glob("groups/*step-*.parquet"))
 
@@ -455,7 +497,7 @@ def _read_chain(
     Return (settings as nested dicts, error messages). `chain` lists the files read so far, to detect cycles. Unless
     `with_presets` is set, a built-in preset counts as empty.
     """
-    if not with_presets and path.resolve().is_relative_to(PRESET_DIR.resolve()):
+    if not with_presets and is_preset(path):
         return {}, []
     if path.resolve() in chain:
         names = " -> ".join(one.name for one in (*chain, path))
@@ -613,7 +655,7 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
     if not equals or not all(keys):
         return [f"override {override!r}: expected section.field=value"]
     try:
-        _put(tree, keys, 0, _override_value(keys[-1], text))
+        put_value(tree, keys, _override_value(keys[-1], text))
         if keys == ["run", "num_steps"]:
             tree["run"].pop("num_epochs", None)
     except YamlError as error:
@@ -623,7 +665,7 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
     return []
 
 
-def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
+def put_value(node: Any, keys: Sequence[str], value: Any, depth: int = 0) -> Any:
     """Set a value inside the nested dicts and lists of `node`, and return the updated node.
 
     `keys` is the setting's full path, such as ["data", "train", "0"]. Its first `depth` keys lead to `node`. Missing
@@ -638,7 +680,7 @@ def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
     elif isinstance(node, str) and section_at(keys[:depth]) is Plugin:
         node = {"name": node}
     if isinstance(node, dict):
-        node[key] = _put(node.get(key), keys, depth + 1, value)
+        node[key] = put_value(node.get(key), keys, value, depth + 1)
     elif not isinstance(node, list):
         raise LookupError(f"{name} is a value and has no field {key!r}. Set the whole value, as in {name}=VALUE.")
     elif not key.isdigit():
@@ -648,7 +690,7 @@ def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
             f"the list index is too large: {name} has {len(node)} items; the next free index is {len(node)}"
         )
     else:
-        node[place : place + 1] = [_put(node[place] if place < len(node) else None, keys, depth + 1, value)]
+        node[place : place + 1] = [put_value(node[place] if place < len(node) else None, keys, value, depth + 1)]
     return node
 
 

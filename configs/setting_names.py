@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import cache
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from .aliases import canonical_name
 from .load import MINIMAL_CONFIG, override_values
@@ -24,11 +24,22 @@ def default_of(name: str) -> Any:
     return attrgetter(name)(_defaults())
 
 
+def default_values() -> dict[str, Any]:
+    """Return the nested JSON values of all defaults."""
+    return _defaults().model_dump(mode="json")
+
+
 @cache
 def all_settings() -> frozenset[str]:
     """Return the dotted names of all settings. A list, a plug-in or an optional section counts as one."""
     equivalence = {"voting.equivalence.name", "voting.equivalence.options"}  # Quorum chooses only the name.
     return frozenset(_names_in(_defaults())) - {"voting.equivalence"} | equivalence
+
+
+@cache
+def all_sections() -> frozenset[str]:
+    """Return the dotted names under which settings lie, such as `learner` and `learner.kl`."""
+    return frozenset(name[:end] for name in all_settings() for end, mark in enumerate(name) if mark == ".")
 
 
 def _names_in(section: Section, prefix: str = "") -> Iterator[str]:
@@ -42,6 +53,24 @@ def _names_in(section: Section, prefix: str = "") -> Iterator[str]:
 def differing_settings(old: RunConfig, new: RunConfig) -> frozenset[str]:
     """Return the names of the settings whose values differ."""
     return frozenset(name for name in all_settings() if attrgetter(name)(old) != attrgetter(name)(new))
+
+
+class SettingChange(NamedTuple):
+    """A setting that differs between a run's saved configuration and the configuration of a resume."""
+
+    name: str
+    old: Any
+    new: Any
+
+
+def setting_changes(old: Section, new: Section, prefix: str = "") -> Iterator[SettingChange]:
+    """Yield the settings that differ between two sections. A list or a plug-in counts as one setting."""
+    for name, before in old:
+        after = getattr(new, name)
+        if isinstance(before, Section) and isinstance(after, Section) and not isinstance(before, Plugin):
+            yield from setting_changes(before, after, f"{prefix}{name}.")
+        elif before != after:
+            yield SettingChange(prefix + name, before, after)
 
 
 def overlaps(name: str, other: str) -> bool:

@@ -39,7 +39,8 @@ TRUSTED = "QUORUM_TRUSTED"
 EVERYTHING = "all"
 _PINNED = "pinned"
 """A placeholder for a content hash. Its key records that an approval by name no longer covers a saved function."""
-_RUN_FILES = ("run.json", "config.yaml")
+SETTINGS_FILE, VIEW_FILE = "settings.jsonl", "config.yaml"
+"""A run's record of its settings, and the view of them that the user may edit."""
 _FILE_SUFFIX = re.compile(r"\.[A-Za-z]\w*$")
 """Matches a file extension, to tell file names from Hub names.
 
@@ -239,7 +240,7 @@ def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, i
 def run_of_config(source: str | Path | RunConfig | None) -> Path | None:
     """Return the run's directory if `source` is the `config.yaml` of a stored run, and None otherwise."""
     path = Path(source if isinstance(source, str | Path) else "")
-    return path.parent.absolute() if path.name == "config.yaml" and _is_run(path.parent) else None
+    return path.parent.absolute() if path.name == VIEW_FILE and _is_run(path.parent) else None
 
 
 def ask_about_stored(home: Path, config: RunConfig, supplied: RunConfig | None, words: Sequence[str]) -> None:
@@ -391,7 +392,7 @@ def _module_files(module: str) -> Iterator[Path]:
 
 
 def _is_run(folder: Path) -> bool:
-    return all((folder / name).is_file() for name in _RUN_FILES)
+    return (folder / "run.json").is_file() and any((folder / name).is_file() for name in (SETTINGS_FILE, VIEW_FILE))
 
 
 def _hash_of(folder: Path, patterns: Sequence[str]) -> str:

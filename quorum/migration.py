@@ -1,4 +1,6 @@
-"""Turns the records that earlier releases stored into today's form. No other module knows an earlier format.
+"""Turns the records that earlier releases stored into today's form.
+
+Only this module and `orchestration/records/earlier_settings.py` know earlier formats.
 
 Every function is pure, and leaves a record of today's form as it is. Readers call them in memory, so a read-only run
 opens. Only a resume writes the results.
@@ -99,7 +101,7 @@ ADDED_SETTINGS: dict[str, Any] = {
 
 A config.yaml holds every setting that its release knew, including null and `auto`. A changed default therefore needs no
 entry, but a new setting does. Never change an entry. A plug-in's options are stored only if they were set, so a changed
-default of an option needs a step in `migrated_config`.
+default of an option needs a step in `corrected_settings`.
 """
 
 CHANGED_DEFAULTS = (
@@ -192,16 +194,23 @@ def is_hashed_if_changed(name: str) -> bool:
     return _SOURCE.sub("SOURCE", name) in _UNHASHED
 
 
-def migrated_config(settings: Record, info: Record) -> dict[str, Any]:
-    """Return the nested settings of a config.yaml with today's names and values. `info` is the run's run.json."""
+def corrected_settings(settings: Record, info: Record) -> dict[str, Any]:
+    """Return a run's nested settings with today's names and meanings. `info` is its run.json."""
     config = migrated_settings(settings)
-    for name, value in ADDED_SETTINGS.items():
-        _add_missing(config, name.split("."), value)
     match info.get("readers"), config:
         case 5, {"run": {"plugins": [_, *_]}, "voting": dict() as voting}:
             voting["keep_stop_string"] = True  # Only this release passed stop strings to plug-in extractors.
-    if info.get("readers", 1) <= 10 and config["evaluation"].get("every_steps"):
-        config["evaluation"]["doubling_from"] = 0  # Up to 0.9, even intervals replaced the doubling ones.
+    match config:
+        case {"evaluation": {"every_steps": steps} as evaluation} if steps and info.get("readers", 1) <= 10:
+            evaluation["doubling_from"] = 0  # Up to 0.9, even intervals replaced the doubling ones.
+    return config
+
+
+def with_added_settings(settings: Record) -> dict[str, Any]:
+    """Return a run's nested settings together with those that its release did not know."""
+    config = deepcopy(dict(settings))
+    for name, value in ADDED_SETTINGS.items():
+        _add_missing(config, name.split("."), value)
     return config
 
 
@@ -242,16 +251,6 @@ def _is_removed(name: str, stored: Record) -> bool:
     return option in _REMOVED_OPTIONS and extractor in (None, _REMOVED_OPTIONS[option])
 
 
-def has_other_rules(settings: Record, info: Record) -> bool:
-    """Return whether a run rendered prompts or read answers by other rules than a resume would apply.
-
-    `settings` is the run's config.yaml before the migration, and `info` is its run.json.
-    """
-    texts = [(name, value) for name, value in flattened(settings) if isinstance(value, str)]
-    has_replaced_value = any(_migrated_value(name, value, {}) != value for name, value in texts)
-    return info.get("readers") != RULES or has_replaced_value
-
-
 def _migrated_value(name: str, value: Any, stored: Record) -> Any:
     if isinstance(value, Mapping):
         return _migrated_section(value, f"{name}.", stored)
@@ -290,6 +289,11 @@ def migrated_choice(row: Record) -> dict[str, Any]:
     """Return a row of choices.jsonl with `kind`, which follows from the first words of the reason up to 0.7."""
     implied = (kind for words, kind in _KINDS_BY_REASON.items() if row["reason"].startswith(words))
     return {"kind": next(implied, "planned"), **row}
+
+
+def migrated_info(info: Record) -> dict[str, Any]:
+    """Return a run.json without the fields that the log of settings has replaced after 0.10."""
+    return {name: value for name, value in info.items() if name not in ("overrides", "steered")}
 
 
 def migrated_final_step(info: Record, latest_checkpoint: str) -> int | None:

@@ -274,6 +274,7 @@ class Scaling:
         control: Any,
         section: RolloutSection,
         phase: Callable[[], str] = lambda: "",
+        on_scaled: Callable[[int, int], None] = lambda num_samplers, step: None,
     ) -> None:
         """Prepare to scale `pool`, the samplers of the model in training.
 
@@ -283,7 +284,10 @@ class Scaling:
             control: the Ray actor that receives `quorum scale` requests.
             section: the run's rollout settings.
             phase: returns a description of what the driver is doing, for the run's status.
+            on_scaled: gets the number of samplers and the step, once as many are ready as `quorum scale` has asked for.
         """
+        self._on_scaled = on_scaled
+        self._requested: int | None = None
         self._actors, self._pool, self.control, self._phase = actors, pool, control, phase
         self._forecaster = Forecaster(section)
         self._policy: Autoscaler | None = None
@@ -299,7 +303,14 @@ class Scaling:
         self._capacity = 0, 0.0
 
     @classmethod
-    def open(cls, config: RunConfig, actors: RunActors, namespace: str, phase: Callable[[], str]) -> Scaling | None:
+    def open(
+        cls,
+        config: RunConfig,
+        actors: RunActors,
+        namespace: str,
+        phase: Callable[[], str],
+        on_scaled: Callable[[int, int], None],
+    ) -> Scaling | None:
         """Start the actor that receives `quorum scale` requests, and return a `Scaling` for the run.
 
         `phase` returns a description of what the run is currently doing, which `quorum top` displays.
@@ -313,7 +324,7 @@ class Scaling:
         beside = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": on_this_node()}
         control = ray.remote(Control).options(name=ACTOR_NAME, namespace=namespace, **beside)
         actor = control.remote(config.rollout, is_colocated=actors.plan.colocate)
-        return cls(actors, actors.pool, actor, config.rollout, phase)
+        return cls(actors, actors.pool, actor, config.rollout, phase, on_scaled)
 
     def poll(self) -> None:
         """Apply any pending `quorum scale` request, and publish the run's status for `quorum top`.
@@ -323,6 +334,9 @@ class Scaling:
         """
         if self._is_asking:
             self._inbox.process_replies(0.0)
+        if self._requested is not None and self._pool.num_ready >= self._requested:
+            self._on_scaled(self._requested, self.step)
+            self._requested = None
         now = time.monotonic()
         if now >= self._next_look and not self._is_asking:
             self._next_look = now + POLL_SECONDS
@@ -332,6 +346,7 @@ class Scaling:
     def _apply_request(self, num_samplers: int | None, error: BaseException | None) -> None:
         self._is_asking = False
         if num_samplers is not None:
+            self._requested = num_samplers
             self._resize(num_samplers, "requested")
 
     def _status(self) -> dict[str, Any]:

@@ -264,7 +264,7 @@ class Attempts:
         audit = AuditProcess.start(run_dir.path) if config.report.audit else None
         if audit is not None:
             self._cleanup.callback(_end_audit, audit, config.deadlines.stop_seconds)
-        scaling = Scaling.open(config, actors, namespace, self.display.describe_phase)
+        scaling = Scaling.open(config, actors, namespace, self.display.describe_phase, self.settings.keep_samplers)
         if scaling is not None:
             self._cleanup.callback(scaling.close)
         clock = StepClock()

@@ -24,11 +24,9 @@ from quorum.utils.worker_log import LOG_ONLY
 
 from ..guard.probe_set import majority_texts
 from ..monitoring.display import LASTING
-from ..records.choice_files import logged_choices
 from ..records.group_table import list_group_files
 from ..records.log_client import WriteAheadLog
-from ..records.stretches import amend_last_stretch
-from ..setup.choosers.draft import COMPLETION
+from ..records.settings_log import read_log
 from ..setup.choosers.selection import CONTROL_RULES
 from ..setup.choosers.token_limits import EVALUATION_LIMIT, limits_after_pilot
 from ..setup.evaluation_passes import MIN_COMPLETIONS, evaluated_prompts
@@ -65,7 +63,7 @@ def is_pilot_due(config: RunConfig) -> bool:
 
 
 def _awaits_limit(config: RunConfig) -> bool:
-    return any(choice.kind == "provisional" for choice in logged_choices(config.run_path, config))
+    return any(choice.kind == "provisional" for choice in read_log(config.run_path).choices)
 
 
 def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog, step: int = 0, version: int = 0) -> None:
@@ -85,10 +83,7 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog, step: int =
             choices = [choice for choice in choices if choice.setting != EVALUATION_LIMIT]
         if not run.config.evaluation.data and run.config.rollout.max_model_len is None:
             choices.append(Choice("rollout.max_model_len", run.config.max_model_len, "a resume needs the same context"))
-        upper = run.config.rollout.max_completion_tokens
         run.settings.choose(*choices)
-        if step:
-            amend_last_stretch(run.run_dir.path, COMPLETION, upper, run.config.rollout.max_completion_tokens)
         _LOG.info(" ".join(describe_choices(choices)), extra=LOG_ONLY)
     config = run.config
     _check_programs(config, [group for group in groups if group.receipt is not None], log)

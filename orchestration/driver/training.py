@@ -34,10 +34,8 @@ from ..cluster.diagnostics import has_bfloat16_units
 from ..monitoring.account import SAVING
 from ..monitoring.display import LASTING, LOG_FILE, Display
 from ..records.checkpoint import checkpoint_steps
-from ..records.choice_files import append_choices
 from ..records.copy_process import background_copy
 from ..records.input_record import write_inputs
-from ..records.layout_record import write_layout
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
@@ -96,15 +94,13 @@ def run_training(
         run = check_run(config, overrides, resume)
         resolved = run.config
         checked = run.checked
-        run_dir = _open_directory(run, overrides)
+        run_dir = _open_directory(run)
         with (
             Display(resolved, run_dir.path, live=live) as display,
             background_copy(resolved, run_dir.path, display.phase),
         ):
             display.show_notices_of(signals)
             with run_dir.recording_end(), signals.translate_errors():
-                append_choices(run_dir.path, run.choices)
-                write_layout(run_dir.path, run.layout)
                 write_inputs(run_dir.path, run.inputs)
                 _announce(run, run_dir.path)
                 if run.resumed is not None:
@@ -115,16 +111,15 @@ def run_training(
             yield FinishedRun(run_dir.path, num_steps, resolved.run.seed)
 
 
-def _open_directory(run: CheckedRun, overrides: Sequence[str]) -> RunDir:
+def _open_directory(run: CheckedRun) -> RunDir:
     """Lock the run's directory. It is created for a new run and for a fork."""
     config, path, prompts_hash = run.config, run.resumed, run.checked.prompts_hash
     if path is None:
-        return RunDir.create(config, prompts_hash, overrides, run.origins)
+        return RunDir.create(config, prompts_hash, run.authorship)
     if run.fork is not None:
         path = config.run_path.absolute()
         run.fork.create(path)
-    words = [*overrides, *(choice.override for choice in run.choices)]
-    return RunDir.resume(path, config, words, run.stretch, prompts_hash, run.origins)
+    return RunDir.resume(path, config, run.stretch, prompts_hash, run.authorship)
 
 
 def _announce(run: CheckedRun, path: Path) -> None:

@@ -13,12 +13,12 @@ from typing import Self
 
 from quorum.configs.schema import RunConfig
 
-from ..records.choice_files import logged_choices
 from ..records.evaluation_identity import last_graded_attempts
 from ..records.export_evidence import has_enough_answers
 from ..records.jsonl import is_evaluation, needs_reference
 from ..records.run_reader import EVALUATIONS_FILE, RunReader
 from ..records.selection_record import ACCURACY, Selection
+from ..records.settings_log import read_log
 from .diversity import DIVERSITY, DIVERSITY_NOISE
 from .guard import HEALTH, rows_of_run
 
@@ -60,7 +60,7 @@ class Candidates:
                 evaluations[step] = label_free | scores
         # A rollback trains on from a kept checkpoint, so ground truth must not decide which ones are kept.
         may_use_answers = "rollback" not in config.guard.actions
-        is_automatic = any(choice.setting == "checkpoint.best_metric" for choice in logged_choices(path, config))
+        is_automatic = any(choice.setting == "checkpoint.best_metric" for choice in read_log(path).choices)
         return cls(evaluations, config.checkpoint.best_metric, may_use_answers, is_automatic)
 
     @property

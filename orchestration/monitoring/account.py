@@ -15,11 +15,11 @@ from pydantic import FiniteFloat
 from quorum.configs.schema import RunConfig
 
 from ..records.jsonl import stream_rows
-from ..records.layout_record import read_layout
 from ..records.record_file import read_record
 from ..records.run_config import stored_config
 from ..records.run_dir import ACCOUNT_FILE
 from ..records.run_reader import METRICS_FILE
+from ..records.settings_log import read_log
 from ..records.start_times import EVALUATION as FIRST_EVALUATION
 from ..records.start_times import GROUPS, UPDATE, read_start
 from .metrics import HANDOVER_PARTS
@@ -99,8 +99,8 @@ def _estimate(path: Path) -> Account:
     if not steps:
         return Account()
     config = stored_config(path)
-    layout = read_layout(path)
-    is_on_gpus = config.cluster.device == "cuda" or (layout is not None and layout.num_gpus > 0)
+    gpus = read_log(path).gpus
+    is_on_gpus = config.cluster.device == "cuda" or (gpus is not None and gpus.num_gpus > 0)
     account = Account(is_estimate=True)
     counts = [_count_gpus(config, row) if is_on_gpus else (0, 0) for row in steps]
     for row, (num_gpus, num_async_gpus) in zip(steps, counts, strict=True):

@@ -7,14 +7,14 @@ import os
 import shutil
 import uuid
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
-from quorum.configs.load import apply_override
 from quorum.configs.places import PLACES_FILE
-from quorum.configs.schema import RunConfig
+from quorum.configs.trust import VIEW_FILE
 from quorum.configs.yaml_text import write_yaml
 from quorum.errors import DataError
 from quorum.learner.checkpoint import MANIFEST
@@ -22,10 +22,9 @@ from quorum.types import Role
 from quorum.utils.signals import signals_postponed
 from quorum.utils.storage import storage_errors, write_atomic
 
-from . import fork_record, input_record, layout_record, remote_groups, split_record
+from . import fork_record, input_record, remote_groups, split_record
 from .checkpoint import HASHED, checkpoint_of_step, checkpoint_steps, read_checkpoint
 from .checkpoint_files import STATE_FILE, being_read
-from .choice_files import CHOICES, LEARNED_BUDGETS
 from .code_record import CODE_FILE
 from .evaluation_identity import EVALUATED_ON
 from .fork_folders import folder_beside, folder_on_disk_of
@@ -34,16 +33,13 @@ from .group_table import list_group_files
 from .guard_record import GuardRecord
 from .jsonl import FILE_NAME as LEDGER
 from .jsonl import append_rows, is_evaluation, stream_rows
-from .origins import read_origins, write_origins
 from .record_file import write_record
 from .run_dir import ACCOUNT_FILE, SAMPLE_FILE, SUBDIRECTORIES, already_exists_error, is_vacant, read_info
 from .run_reader import EVALUATIONS_FILE, METRICS_FILE
-from .stretches import Stretch, write_stretches
+from .setting_rows import SettingsLog
+from .settings_log import write_log
 
-_COPIED = (
-    *(PLACES_FILE, CHOICES, LEARNED_BUDGETS, SAMPLE_FILE, CODE_FILE),
-    *(input_record.FILE_NAME, layout_record.FILE_NAME, split_record.FILE_NAME),
-)
+_COPIED = (PLACES_FILE, SAMPLE_FILE, CODE_FILE, input_record.FILE_NAME, split_record.FILE_NAME)
 _COPIED_WITH_EVALUATIONS = (EVALUATED_ON, "checkpoints/best")
 _EVALUATION_LOGS = ("probe.jsonl", EVALUATIONS_FILE)
 _TRAINING_ROLES = (Role.TRAIN, Role.TEACHER)
@@ -52,19 +48,14 @@ _TRAINING_ROLES = (Role.TRAIN, Role.TEACHER)
 class ForkFiles:
     """The part of a run that a fork inherits."""
 
-    def __init__(
-        self, record: ForkRecord, config: RunConfig, edits: Sequence[str], stretches: Sequence[Stretch]
-    ) -> None:
+    def __init__(self, record: ForkRecord, log: SettingsLog, view: Mapping[str, Any]) -> None:
         """Find the checkpoint, or raise DataError. A live parent keeps it until `create` or `release` is called.
 
-        Args:
-            config: the parent's settings at the checkpoint.
-            edits: the edits of the parent's `config.yaml` since its last start, as overrides.
-            stretches: the parent's stretches that stay in force.
+        `log` and `view` become the fork's `settings.jsonl` and `config.yaml`.
         """
         self.record = record
         self.parent = Path(record.parent)
-        self._config, self._edits, self._stretches = config, edits, stretches
+        self._log, self._view = log, view
         locks = ExitStack()
         self.release = weakref.finalize(self, locks.close)
         """Lets the parent prune the inherited checkpoints again."""
@@ -133,15 +124,15 @@ class ForkFiles:
         self._link_groups(folder)
         self._write_logs(folder)
         self._write_interventions(folder)
-        self._write_settings(folder)
+        write_log(folder, self._log.rows)
+        write_atomic(folder / VIEW_FILE, write_yaml(self._view))
         write_atomic(folder / ACCOUNT_FILE, "{}\n")  # The parent's metrics must not count as the fork's time.
         write_record(folder / fork_record.FILE_NAME, self.record)
         info = read_info(self.parent)
         # A trial counts as done, so that the checks refuse a fork that has no step left.
         fields = {"state": "done" if is_trial else "interrupted", "message": "", "reached_hours": 0.0, "restarts": 0}
         identity = {"run_id": uuid.uuid4().hex[:12], "copy_id": "", "drivers": (), "submitted_as": ""}
-        own = {"branch": self.state.branch, "overrides": (*info.overrides, "run.copy_to="), "steered": {}}
-        own["final_step"] = None
+        own = {"branch": self.state.branch, "final_step": None}
         write_atomic(folder / "run.json", json.dumps(asdict(info) | fields | identity | own, indent=2) + "\n")
 
     def _link_checkpoints(self, folder: Path, *, with_weights: bool) -> None:
@@ -202,14 +193,6 @@ class ForkFiles:
             leaves_branch = row.branch == self.state.branch and row.rollback_to is not None
             if (row.branch, row.step) <= place and not leaves_branch:
                 guard.add(row)
-
-    def _write_settings(self, folder: Path) -> None:
-        settings = self._config.model_dump(mode="json")
-        for edit in self._edits:
-            apply_override(settings, edit)
-        write_atomic(folder / "config.yaml", write_yaml(settings))
-        write_origins(folder, read_origins(self.parent).rewound_to(self._config), self._config)
-        write_stretches(folder, self._stretches)
 
 
 def _move_into(folder: Path, path: Path) -> None:

@@ -54,6 +54,7 @@ from .run_dir import (
     last_home,
     read_info,
 )
+from .settings_log import has_settings
 from .store import Store, store_errors
 
 _LOG = logging.getLogger(__name__)
@@ -303,7 +304,7 @@ def _download_run(stored: _StoredRun, path: Path, beside: Path) -> set[str]:
     if "run.json" in records and stored.owner:
         descend_from(beside, stored.owner)
     rollbacks = Rollbacks(beside if GUARD_FILE in records else path)
-    config = stored_config(beside if "config.yaml" in records else path)
+    config = stored_config(beside if has_settings(beside) else path)
     checkpoints = stored.checkpoints
     retired = read_retired(path)
     current = {name for name in checkpoints.manifests if f"checkpoints/{name}" not in retired}

@@ -12,14 +12,16 @@ import time
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import IO, Any
 
 from quorum import __version__
-from quorum.configs.load import dump_config, migrated_overrides, read_places, read_tree
+from quorum.configs.load import read_places
 from quorum.configs.places import PLACES_FILE, Places
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import given_settings
+from quorum.configs.setting_names import all_settings
 from quorum.errors import (
     ConfigError,
     DataError,
@@ -31,17 +33,19 @@ from quorum.errors import (
     StorageError,
 )
 from quorum.host.machine import SUBMITTED_AS, copy_environment
-from quorum.migration import RULES
+from quorum.migration import RULES, migrated_info
 from quorum.utils.storage import storage_errors, write_atomic
 from quorum.utils.terminal import shell_quote
 
 from .code_record import record_code
 from .fetch_record import read_fetch_record
 from .jsonl import as_fields
-from .origins import Origins, read_origins, write_origins
 from .remote_logs import FOLDER as PARTS
+from .run_end import saved_step
+from .setting_rows import TYPED, SettingRow
+from .settings_log import Authorship, read_log, record_rows, record_start
 from .split_record import write_split_record
-from .stretches import Stretch, record_stretch
+from .stretches import Stretch, stretch_rows
 
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
@@ -97,17 +101,10 @@ class RunInfo:
     """
     readers: int = 1
     """The value of `quorum.migration.RULES` in the release that last started or resumed the run."""
-    overrides: tuple[str, ...] = ()
-    """The setting overrides that were given on the command line when the run was started or resumed.
-
-    The values that Quorum chose after the first start are included.
-    """
     restarts: int = 0
     """The number of attempts that followed a failure. A rollback or a resume after a stop does not count."""
     copy_id: str = ""
     """The ID that replaces `run_id` in experiment trackers if this directory is a copy of a run, otherwise empty."""
-    steered: dict[str, Any] = field(default_factory=dict)
-    """The steerable settings of the latest attempt. It is empty if the run has `origins.json`, which holds all."""
     drivers: tuple[str, ...] = ()
     """The stored form of `lineage`. It is empty until the first resume."""
     reached_hours: float = 0.0
@@ -142,10 +139,10 @@ class RunDir:
         self._lock = lock
 
     @classmethod
-    def create(
-        cls, config: RunConfig, prompts_hash: str = "", overrides: Sequence[str] = (), origins: Origins | None = None
-    ) -> RunDir:
+    def create(cls, config: RunConfig, prompts_hash: str = "", authorship: Authorship | None = None) -> RunDir:
         """Create and lock a new run directory, or fill an empty one. It counts as a run once it has `run.json`.
+
+        Without `authorship`, all given settings of `config` count as overrides.
 
         Raises:
             ConfigError: the directory is not empty, possibly because another driver has just created it.
@@ -156,10 +153,11 @@ class RunDir:
             raise already_exists_error(path)
         create = cls._create_in_place if path.exists() else cls._create_atomically
         run_id = uuid.uuid4().hex[:12]
-        words, ours = tuple(overrides), _driver_fields(run_id, 0, config)
-        info = RunInfo(run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=RULES, overrides=words, **ours)
+        ours = _driver_fields(run_id, 0, config)
+        info = RunInfo(run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=RULES, **ours)
+        authorship = authorship or Authorship(dict.fromkeys(all_settings() & given_settings(config), TYPED))
         try:
-            return create(path, info, config, origins or Origins())
+            return create(path, info, config, authorship)
         except (OSError, StorageError) as exc:
             if not is_vacant(path):
                 raise already_exists_error(path) from exc
@@ -167,12 +165,12 @@ class RunDir:
             raise cannot_create_error(path, getattr(cause, "strerror", None) or cause) from exc
 
     @classmethod
-    def _create_atomically(cls, path: Path, info: RunInfo, config: RunConfig, origins: Origins) -> RunDir:
+    def _create_atomically(cls, path: Path, info: RunInfo, config: RunConfig, authorship: Authorship) -> RunDir:
         beside = path.with_name(f".{path.name}.{info.run_id}.tmp")
         try:
             beside.mkdir(parents=True)
             run = cls(beside, info, _lock(beside))
-            run._write_first_files(path, config, origins)
+            run._write_first_files(path, config, authorship)
             beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
         finally:
             shutil.rmtree(beside, ignore_errors=True)  # The temporary directory exists only after a failure.
@@ -180,7 +178,7 @@ class RunDir:
         return run
 
     @classmethod
-    def _create_in_place(cls, path: Path, info: RunInfo, config: RunConfig, origins: Origins) -> RunDir:
+    def _create_in_place(cls, path: Path, info: RunInfo, config: RunConfig, authorship: Authorship) -> RunDir:
         """Fill an empty directory. A rename would fail for a mount point, and would lose its permissions."""
         run = cls(path, info, _lock(path))
         with ExitStack() as on_failure:
@@ -188,15 +186,15 @@ class RunDir:
             if not is_vacant(path):  # Another run has started and ended since the first check.
                 raise already_exists_error(path)
             on_failure.callback(_remove_run_files, path)
-            run._write_first_files(path, config, origins)
+            run._write_first_files(path, config, authorship)
             on_failure.pop_all()
         return run
 
-    def _write_first_files(self, final_path: Path, config: RunConfig, origins: Origins) -> None:
+    def _write_first_files(self, final_path: Path, config: RunConfig, authorship: Authorship) -> None:
         for name in SUBDIRECTORIES:
             (self.path / name).mkdir()
         self._record_inputs(config, Places().with_current(final_path, config))
-        self._write_config(config, origins)
+        record_start(self.path, config, authorship, 0, 0)
         self._write_info()
 
     @classmethod
@@ -204,10 +202,9 @@ class RunDir:
         cls,
         path: Path,
         config: RunConfig,
-        overrides: Sequence[str] = (),
         stretch: Stretch | None = None,
         prompts_hash: str = "",
-        origins: Origins | None = None,
+        authorship: Authorship | None = None,
     ) -> RunDir:
         """Lock the directory of an existing run in order to resume it, and record the restart in `run.json`.
 
@@ -219,21 +216,21 @@ class RunDir:
         ours = _driver_fields(old.run_id, old.incarnation + 1, config)
         ours["restarts"] = old.restarts + (old.state in ("failed", "running"))  # A killed run is still "running".
         ours |= {"readers": RULES, "prompts_hash": prompts_hash or old.prompts_hash}
-        record_stretch(path, old.incarnation + 1, stretch)  # No later write may leave a change without its record.
         run = cls(path, old, lock)
         places = read_places(path)
         driver = uuid.uuid4().hex[:12]
         is_copy = original_of(path) is not None
         ours["drivers"] = (driver,) if is_copy else (*old.lineage, driver)
-        if is_copy and not config.run.copy_to and _has_stored_url(path):  # The user's file must not bring it back.
-            overrides = [*overrides, "run.copy_to="]
+        authorship = authorship or Authorship(read_log(path).request)
+        begun = stretch_rows(path, old.incarnation + 1, stretch)
+        step = saved_step(path) if stretch is None else stretch.step
+        record_start(path, config, authorship, step, old.incarnation + 1, begun)
         if is_copy or _other_home(path, old, places):  # Recording the new place will hide the original.
             with storage_errors(path / TRACKERS_FILE):
                 (path / TRACKERS_FILE).unlink(missing_ok=True)
             run._write_info(copy_id=uuid.uuid4().hex[:12], drivers=(driver,) if is_copy else old.drivers)
-        run.info = replace(run.info, state="running", message="", overrides=(*old.overrides, *overrides), **ours)
+        run.info = replace(run.info, state="running", message="", **ours)
         run._record_inputs(config, places.with_current(path, config))
-        run._write_config(config, origins or read_origins(path))
         run._write_info()
         return run
 
@@ -253,10 +250,10 @@ class RunDir:
         incarnation = self.info.incarnation + 1
         self._write_info(incarnation=incarnation, namespace=_namespace(self.info.run_id, incarnation))
 
-    def store_config(self, config: RunConfig, override: str) -> None:
-        """Replace the stored configuration with `config`, and record the `override` by which the two differ."""
-        self._write_config(config, read_origins(self.path))
-        self._write_info(overrides=(*self.info.overrides, override))
+    def record_settings(self, rows: Sequence[SettingRow], step: int | None = None) -> None:
+        """Log changes of settings. They hold from `step`, which is by default that of the latest checkpoint."""
+        step = saved_step(self.path) if step is None else step
+        record_rows(self.path, [replace(row, step=step, incarnation=self.info.incarnation) for row in rows])
 
     def begin_branch(self, branch: int) -> None:
         """Record a rollback in `run.json`, and begin a new attempt. `branch` is the number of rollbacks so far.
@@ -287,10 +284,6 @@ class RunDir:
         write_atomic(self.path / PLACES_FILE, places.model_dump_json(indent=2) + "\n")
         write_split_record(self.path, config)
         record_code(self.path, config, self.info.incarnation)
-
-    def _write_config(self, config: RunConfig, origins: Origins) -> None:
-        write_atomic(self.path / "config.yaml", dump_config(config))
-        write_origins(self.path, origins, config)
 
     def _write_info(self, **changes: Any) -> None:
         self.info = replace(self.info, **changes)
@@ -411,8 +404,8 @@ def is_locked(path: Path) -> bool:
 def read_info(path: Path) -> RunInfo:
     """Read a run's `run.json`. Raises DataError if it is missing or malformed."""
     try:
-        info = RunInfo(**as_fields(json.loads((path / "run.json").read_text(encoding="utf-8"))))
-        return replace(info, overrides=migrated_overrides(info.overrides))
+        fields = json.loads((path / "run.json").read_text(encoding="utf-8"))
+        return RunInfo(**as_fields(migrated_info(fields)))
     except (OSError, ValueError, TypeError, AttributeError) as exc:
         raise DataError(
             f"Run directory {path} has no readable run.json ({exc}). Check the path, or restore the file."
@@ -461,11 +454,6 @@ def _also_holds_run(other: Path, path: Path, info: RunInfo) -> bool:
         return False
 
 
-def _has_stored_url(path: Path) -> bool:
-    settings, _ = read_tree(path / "config.yaml")
-    return bool(settings.get("run", {}).get("copy_to"))
-
-
 def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:
     """Return the `run.json` fields that identify this process as the run's driver, and its settings."""
     return {
@@ -478,7 +466,6 @@ def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str
         "quorum_version": __version__,
         "submitted_as": os.environ.get(SUBMITTED_AS, ""),
         "commit": commit(),
-        "steered": {},
         "reached_hours": 0.0,
         "final_step": None,
     }

@@ -18,3 +18,10 @@ def final_step(run_path: str | Path) -> int | None:
     except (OSError, ValueError, TypeError):
         return None
     return migrated_final_step(info, checkpoint)
+
+
+def saved_step(run_path: Path) -> int:
+    """Return the number of steps in the checkpoint from which the run would resume, or 0 if it has none."""
+    latest = run_path / "checkpoints" / "latest"
+    number = latest.read_text(encoding="utf-8").strip().removeprefix("step-") if latest.is_file() else ""
+    return int(number) if number.isdecimal() else 0

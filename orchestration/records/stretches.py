@@ -1,4 +1,4 @@
-"""Stores the points at which a resume has changed a run's settings or rules, in `stretches.json`.
+"""Derives from a run's log of settings where a resume has changed the settings or the rules.
 
 A stretch begins at a checkpoint and with a new attempt. A stored record therefore belongs to the last stretch that
 began no later than the record's attempt (`incarnation`).
@@ -7,21 +7,24 @@ began no later than the record's attempt (`incarnation`).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import attrgetter
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from quorum.configs.identity import GRADING, SAMPLING, STEERABLE, VOTING, is_under
-from quorum.configs.schema import RunConfig
+from quorum.configs.identity import GRADING, SAMPLING, STEERABLE, VOTING, identity_differences, is_under
+from quorum.configs.schema import ALLOWS_CONFLICTS, RunConfig
 from quorum.configs.secrets import hide_secrets
 from quorum.configs.sections import changed, parse_setting
-from quorum.errors import DataError, one_line
-from quorum.utils.storage import write_atomic
+from quorum.configs.setting_names import setting_changes
+from quorum.configs.trust import SETTINGS_FILE
+from quorum.migration import with_added_settings
 
-FILE_NAME = "stretches.json"
+from .earlier_settings import STRETCHES
+from .setting_rows import STRETCH, SettingRow, SettingsLog
+from .settings_log import read_log
 
 
 class Stretch(BaseModel, frozen=True):
@@ -76,49 +79,61 @@ class Stretch(BaseModel, frozen=True):
         return any(is_under(name, roots) for name in self.changes)
 
 
-_STRETCHES = TypeAdapter(list[Stretch])
-
-
 def read_stretches(run_path: str | Path, after: int = -1) -> list[Stretch]:
     """Return the stretches that began after the attempt `after`, oldest first."""
-    path = Path(run_path) / FILE_NAME
-    try:
-        stretches = _STRETCHES.validate_json(path.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    path = Path(run_path)
+    if not any((path / name).is_file() for name in (SETTINGS_FILE, STRETCHES)):
         return []
-    except (OSError, ValidationError) as error:
-        raise DataError(f"Cannot read {path} ({one_line(error)}). Restore the file.") from error
-    return [stretch for stretch in stretches if stretch.incarnation > after]
+    return [stretch for stretch in _stretches_of(read_log(path)) if stretch.incarnation > after]
 
 
-def record_stretch(run_path: Path, incarnation: int, stretch: Stretch | None) -> None:
-    """Store the stretch with which the attempt `incarnation` begins, in place of that of a resume that never began."""
-    stored = read_stretches(run_path)
-    stretches = [one for one in stored if one.incarnation < incarnation]
-    if stretch is not None:
-        stretches.append(stretch)
-    if stretches != stored:
-        write_stretches(run_path, stretches)
+@lru_cache(maxsize=16)
+def _stretches_of(log: SettingsLog) -> list[Stretch]:
+    first_rows = {row.incarnation: row for row in log.rows if row.setting == STRETCH}
+    return [_stretch_at(log, row) for row in first_rows.values() if row.value is not None]
 
 
-def amend_last_stretch(run_path: Path, name: str, planned: Any, value: Any) -> None:
-    """Record that the latest stretch trains with this `value` of the setting `name`, in place of the `planned` one."""
-    *earlier, last = read_stretches(run_path)
-    changes = dict(last.changes)
-    before, _ = changes.pop(name, (planned, planned))
-    if before != value:
-        changes[name] = before, value
-    write_stretches(run_path, [*earlier, last.model_copy(update={"changes": changes})])
+def _stretch_at(log: SettingsLog, begun: SettingRow) -> Stretch:
+    """Return the stretch that the row `begun` opens. A pilot at its first step is a part of it."""
+    fields = {"incarnation": begun.incarnation, "step": begun.step, **begun.value}
+    if "changes" in fields:  # A migrated row has them, because the rows before it are incomplete.
+        return Stretch(**fields)
+    piloted = [row for row in log.rows if row.author == "pilot" and row.step == begun.step]
+    before = log.before(begun.incarnation)
+    after = SettingsLog((*log.before(begun.incarnation + 1).rows, *(row for row in piloted if row not in before.rows)))
+    return Stretch(**fields, changes=steered_settings(_config_of(before), _config_of(after)))
 
 
-def write_stretches(run_path: Path, stretches: Sequence[Stretch]) -> None:
-    write_atomic(run_path / FILE_NAME, _STRETCHES.dump_json(list(stretches), indent=2).decode() + "\n")
+def _config_of(log: SettingsLog) -> RunConfig:
+    return RunConfig.model_validate(with_added_settings(log.tree()), context={ALLOWS_CONFLICTS: True})
 
 
-def steerable_values(config: RunConfig) -> dict[str, Any]:
-    """Return the JSON values of the settings that a stretch may change, without secrets and the sources' extractors."""
-    values = {name: attrgetter(name)(config) for name in STEERABLE if "*" not in name}
-    return hide_secrets(to_jsonable_python(values))
+def stretch_rows(run_path: Path, incarnation: int, stretch: Stretch | None) -> list[SettingRow]:
+    """Return the row with which an attempt begins `stretch`. None withdraws that of a killed resume."""
+    if stretch is None and not read_stretches(run_path, after=incarnation - 1):
+        return []
+    value = stretch and stretch.model_dump(mode="json", exclude={"incarnation", "step", "changes"})
+    return [SettingRow(setting=STRETCH, value=value, author="user")]
+
+
+def steered_settings(old: RunConfig, new: RunConfig) -> dict[str, tuple[Any, Any]]:
+    """Return the old and the new JSON value of each changed setting. A file that has only moved is no change."""
+    different = identity_differences(old, new)
+    pairs = {
+        change.name: (change.old, change.new)
+        for change in setting_changes(old, new)
+        if is_under(change.name, STEERABLE) and any(is_under(name, (change.name,)) for name in different)
+    }
+    sets = {
+        "data.train": (old.data.train, new.data.train),
+        "evaluation.data": (old.evaluation.data, new.evaluation.data),
+    }
+    for name, (before, after) in sets.items():
+        for index, (one, other) in enumerate(zip(before, after, strict=False)):
+            if one.extractor != other.extractor:
+                pairs[f"{name}.{index}.extractor"] = one.extractor, other.extractor
+    shown = hide_secrets(to_jsonable_python(pairs))
+    return {name: (before, after) for name, (before, after) in shown.items()}
 
 
 def values_before(stretches: Sequence[Stretch]) -> dict[str, Any]:

@@ -18,10 +18,9 @@ from quorum.host.machine import gc_reduced
 from ..records.fork_files import ForkFiles
 from ..records.fork_record import run_of_checkpoint
 from ..records.input_record import BASE_MODEL, InputRecord
-from ..records.layout_record import LayoutRecord
-from ..records.origins import Origins
 from ..records.remote_fetch import check_copy_to, check_takeover
-from ..records.run_config import last_config
+from ..records.run_config import stored_config
+from ..records.settings_log import Authorship
 from ..records.store import is_url
 from ..records.stretches import Stretch
 from ..records.trained_questions import inherited_questions
@@ -51,10 +50,9 @@ class CheckedRun:
     """The directory of the resumed run, or None for a new run."""
     resume_notes: list[str]
     machine: Machine
-    layout: LayoutRecord
     inputs: InputRecord
-    """Like `layout`, a record that the run stores for its next resume to compare with."""
-    origins: Origins | None = None
+    """The record that the run stores for its next resume to compare with."""
+    authorship: Authorship
     stretch: Stretch | None = None
     """The stretch that a resume begins, if it changes the settings or the rules."""
     progress: Progress = field(default_factory=Progress)
@@ -97,9 +95,10 @@ def check_run(
         if run.resumed and not is_url(str(resume)):
             check_takeover(run.config, overrides)
         run = replace(run, config=with_split_ids(run.config))
-    assert run.machine is not None and run.layout is not None, "The checks refuse a run whose machine is unknown."
-    started = CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs)
-    return replace(started, origins=run.origins, stretch=stretch, progress=run.progress)
+    assert run.machine is not None and run.authorship is not None, "The checks refuse an incomplete run."
+    authorship = replace(run.authorship, choices=run.choices)
+    started = CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, inputs, authorship)
+    return replace(started, stretch=stretch, progress=run.progress)
 
 
 def _check_fork(
@@ -119,7 +118,7 @@ def _check_fork(
             _rename_in(error, str(trial), str(parent))
             raise
         if run.stretch is not None and run.stretch.has_other_data:
-            files.take_other_data(held_out_questions(last_config(trial), trial), inherited_questions(trial))
+            files.take_other_data(held_out_questions(stored_config(trial), trial), inherited_questions(trial))
     notes = [files.record.describe(str(parent)), *(note.replace(str(trial), directory) for note in run.resume_notes)]
     config = changed(run.config, {"run.dir": directory})
     return replace(run, config=config, resumed=parent, resume_notes=notes, fork=files)

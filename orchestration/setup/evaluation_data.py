@@ -59,6 +59,25 @@ def with_replaced_files(config: RunConfig, stored: RunConfig, overrides: Sequenc
     return config
 
 
+def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:
+    """Return a resume's configuration, in which an evaluation set that shares a training file follows that file.
+
+    `old` is the run's saved configuration. A path that `overrides` sets is kept.
+    """
+    moved = {before.path: after.path for before, after in zip(old.data.train, new.data.train, strict=False)}
+    named = tuple(word.partition("=")[0].strip() + "." for word in overrides)
+    sources = list(new.evaluation.data)
+    for index, (before, after) in enumerate(zip(old.evaluation.data, new.evaluation.data, strict=False)):
+        # A resume that names a preset starts again from the path that the run had before its first move.
+        is_same = after.path == before.path or (after.part, Path(after.path).name) == (
+            "held_out",
+            Path(before.path).name,
+        )
+        if is_same and before.path in moved and not f"evaluation.data.{index}.path.".startswith(named):
+            sources[index] = changed(after, {"path": moved[before.path]})
+    return new if tuple(sources) == new.evaluation.data else changed(new, {"evaluation.data": tuple(sources)})
+
+
 def without_evaluated_questions(config: RunConfig) -> RunConfig:
     """Keep the questions that a new run evaluates out of all its training sources.
 

@@ -25,6 +25,7 @@ from quorum.voting.resolve import needs_scores
 from ..cluster.resources import Teacher, teacher_of
 from ..records.guard_record import GuardRecord
 from ..records.run_config import stored_config
+from ..records.settings_log import has_settings
 from ..records.trained_questions import inherited_questions
 from .checks.model_checks import check_fit, check_round_trip, check_same_rope
 from .checks.tool_checks import check_tools, prompt_tools
@@ -95,7 +96,7 @@ def load_training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet,
     """
     if config.run.mode == "train_only":
         source = find_groups(config, tokenizer)
-        if (source.path / "config.yaml").is_file():
+        if has_settings(source.path):
             check_same_rope(stored_config(source.path), config, f"train on the groups of run {source.path}")
         return source.prompts, source
     train = load_run_prompts(config, config.data.train, tokenizer)

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from quorum.configs.choices import Choice, latest_choices, with_choices
+from quorum.configs.identity import RESIZABLE
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.configs.setting_names import as_unset
@@ -22,10 +23,9 @@ from quorum.voting.rewards.function_loader import with_absolute_function_paths, 
 from ..config_loader import load_run_config
 from ..records.checkpoint import latest_checkpoint
 from ..records.fork_record import first_group_id, origin_step
-from ..records.layout_record import RESIZABLE, LayoutRecord
-from ..records.origins import Origins
+from ..records.settings_log import Authorship
 from .choosers.disk import choose_kept_checkpoints
-from .choosers.draft import Draft, Progress
+from .choosers.draft import COMPLETION, Draft, Progress
 from .choosers.evaluation_schedule import choose_evaluation_schedule, choose_evaluation_size
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
 from .choosers.holdout import with_holdout
@@ -55,10 +55,10 @@ from .evaluation_data import with_evaluated_splits, without_evaluated_questions
 from .machine import Machine, detect_machine
 from .resume.choose_again import as_given, choose_again, held_in_new_run, held_in_resume
 from .resume.config import job_choices, resumed_changes
-from .resume.layout import ResumedLayout, layout_record
+from .resume.layout import ResumedLayout, run_gpus
 from .resume.prompt_limit import prompt_limit_choices
 from .resume.repeated_run import kept_choices, repeated_changes
-from .resume.user_changes import EVALUATION_DATA, UserChanges, new_origins
+from .resume.user_changes import EVALUATION_DATA, UserChanges, new_authorship
 
 Chooser = Callable[[Draft], None]
 CHOOSERS: tuple[Chooser, ...] = (
@@ -123,12 +123,10 @@ class ResolvedRun:
     """The error that left the choices incomplete. The checks report it together with all other problems."""
     usual_limit: int | None = None
     """The completion limit for which the batch was chosen, if the pilot starts from a higher one. Otherwise None."""
-    layout: LayoutRecord | None = None
-    """The record that lets a resume notice other GPUs. None if the machine is unknown."""
     has_read_prompts: bool = True
     """Whether the prompts could be rendered. If not, the choices assume a model that does not think."""
-    origins: Origins | None = None
-    """The record of who has set each setting."""
+    authorship: Authorship | None = None
+    """Who has set each setting, apart from `choices`. None after an error."""
     progress: Progress = field(default_factory=Progress)
     has_other_data: bool = False
     """Whether the run is a fork that takes other training prompts."""
@@ -166,13 +164,13 @@ def resolve(
         raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
     changes = None
     if isinstance(source, RunConfig) and not with_learner:  # An evaluation adapts its loaded configuration.
-        given, origins = source, new_origins(source, None)
+        given, authorship = source, new_authorship(source, source)
     elif with_learner and (home := run_of_config(source)):
         changes = repeated_changes(home, overrides)
-        given, origins = changes.config, changes.origins
+        given, authorship = changes.config, changes.authorship
     else:
         given = load_run_config(source, overrides)
-        origins = new_origins(given, source)
+        authorship = new_authorship(given, source, overrides)
     is_planned = bool(machine and machine.described)
     if not is_planned:  # A plan creates no directory and calls no function.
         refuse_run_dir_in_upload(given.run_path)
@@ -197,15 +195,16 @@ def resolve(
     failure = _choose(draft, CHOOSERS)
     choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
     choices = latest_choices(choices)
-    layout = layout_record(given, machine, origins.own or ())
-    run = ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit, layout)
-    return run if failure else replace(run, has_read_prompts=draft.survey.num_prompts > 0, origins=origins)
+    authorship = replace(authorship, gpus=run_gpus(given, machine, authorship.request))
+    run = ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit)
+    return run if failure else replace(run, has_read_prompts=draft.survey.num_prompts > 0, authorship=authorship)
 
 
 def _resolve_resume(changes: UserChanges, machine: Machine | None) -> ResolvedRun:
     """Resolve a resumed run. It keeps each choice that follows neither from a changed setting nor from other GPUs."""
     path = changes.path
     choices = [] if changes.has_other_data else prompt_limit_choices(changes.config, path)
+    choices += changes.restored
     config = with_choices(changes.config, choices)
     try:
         machine = machine or detect_machine(config)
@@ -224,13 +223,17 @@ def _resolve_resume(changes: UserChanges, machine: Machine | None) -> ResolvedRu
         choices += layout.changes(draft)
         held |= RESIZABLE
     config = with_choices(config, choices)
-    changes = replace(changes, last=with_choices(changes.last, choices), config=config)
+    of_machine = [choice for choice in choices if choice not in changes.restored]
+    changes = replace(changes, last=with_choices(changes.last, of_machine), config=config)
     progress = _progress(changes)
-    new_draft = partial(Draft, machine=machine, progress=progress, with_pilot=changes.has_other_data)
+    with_pilot = changes.has_other_data or COMPLETION in changes.released  # No pilot would find a limit too low.
+    new_draft = partial(Draft, machine=machine, progress=progress, with_pilot=with_pilot)
     again = choose_again(changes, held, partial(_choices_for, new_draft))
-    choices += [choice for choice in again if not choice.holds_in(config) or choice.kind == "provisional"]
-    run = ResolvedRun(with_choices(config, choices), machine, choices, path, failure, layout=layout.record)
-    return replace(run, origins=changes.origins, progress=progress, has_other_data=changes.has_other_data)
+    is_new = {*changes.released, *(choice.setting for choice in again if choice.kind == "provisional")}
+    choices += [choice for choice in again if choice.setting in is_new or not choice.holds_in(config)]
+    authorship = replace(changes.authorship, gpus=layout.gpus)
+    run = ResolvedRun(with_choices(config, choices), machine, choices, path, failure)
+    return replace(run, authorship=authorship, progress=progress, has_other_data=changes.has_other_data)
 
 
 def _progress(changes: UserChanges) -> Progress:

@@ -31,6 +31,7 @@ from ..records.group_table import closed_files, group_at, read_file
 from ..records.jsonl import FILE_NAME, stream_rows
 from ..records.log_client import RecoveredGroup, RecoveredGroups
 from ..records.run_config import stored_config
+from ..records.settings_log import has_settings
 from ..records.stretches import config_of_attempt
 from .checks.adaptive_checks import settings_that_need_full_groups
 
@@ -110,7 +111,7 @@ def stored_completion_limit(config: RunConfig) -> int | None:
         path = _folder(config.data.groups)
     except DataError:  # The checks report a missing run.
         return None
-    if not (path / "config.yaml").is_file():
+    if not has_settings(path):
         return None
     first_attempt = next((file.incarnation for file in closed_files(path).values()), 0)
     return config_of_attempt(path, stored_config(path), first_attempt).rollout.max_completion_tokens
@@ -154,7 +155,7 @@ def _stored_groups(path: Path, extractors: Mapping[str, str]) -> Iterator[tuple[
 
 def _check_sampling(config: RunConfig, path: Path, file_names: Collection[str]) -> None:
     """Raise ConfigError unless the run in `path` has generated these group files with the sampling of `config`."""
-    if not (path / "config.yaml").is_file():
+    if not has_settings(path):
         return
     source = stored_config(path)
     first_steps: dict[int, int] = {}

@@ -117,12 +117,16 @@ def trust(run: Run) -> None:
     later, run the command again.
     """
     from quorum.configs import trust
+    from quorum.configs.load import load_stored
     from quorum.orchestration.records.remote_groups import reading_approvals
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import resolve_run
+    from quorum.orchestration.setup.resume.edited_settings import edited_settings
 
     path = resolve_run(run)
-    needs = [*trust.needs(stored_config(path), path), *reading_approvals(path)]
+    edited = load_stored(path, edited_settings(path).tree, allows_conflicts=True)
+    of_settings = [*trust.needs(stored_config(path), path), *trust.needs(edited)]
+    needs = [*dict.fromkeys(of_settings), *reading_approvals(path)]
     wanted = trust.missing(needs)
     trust.renew([need for need in needs if need not in wanted])
     if not wanted:

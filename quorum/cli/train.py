@@ -103,7 +103,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     """
     from quorum.orchestration.records.copy_lag import PENDING_FILE
     from quorum.orchestration.records.fork_record import run_of_checkpoint
-    from quorum.orchestration.records.run_config import last_config
+    from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
     from quorum.orchestration.records.store import is_url
     from quorum.orchestration.setup.resume.config import resumed_config
@@ -118,7 +118,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         return None
     resolved, _ = resumed_config(config, overrides, resume)
     length = attrgetter("num_steps", "num_epochs", "max_hours")
-    if not resolved.run.copy_to or length(resolved.run) != length(last_config(path).run):
+    if not resolved.run.copy_to or length(resolved.run) != length(stored_config(path).run):
         return None
     return finished_result(resolved, path, began)
 
@@ -140,13 +140,15 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
         return []
     from quorum.orchestration.records.fork_record import run_of_checkpoint
     from quorum.orchestration.records.run_config import stored_config
-    from quorum.orchestration.records.run_dir import read_info, resolve_run
+    from quorum.orchestration.records.run_dir import resolve_run
+    from quorum.orchestration.records.setting_rows import TYPED
+    from quorum.orchestration.records.settings_log import read_log
     from quorum.orchestration.records.store import is_url
 
     if not is_url(resume):
         path = run_of_checkpoint(resume) or resolve_run(resume)
         refuse_run_dir_in_upload(path)
-        was_set = any(word.partition("=")[0].strip() == "cluster.address" for word in read_info(path).overrides)
+        was_set = read_log(path).request.get("cluster.address") == TYPED
         if was_set or stored_config(path).cluster.address != "local":
             return []
     return [] if has_config else ["cluster.address=auto"]

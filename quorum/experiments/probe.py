@@ -17,11 +17,11 @@ from quorum.data.ground_truth.references import load_references
 from quorum.data.sources.rows import source_format
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
-from quorum.orchestration.records.choice_files import logged_choices
 from quorum.orchestration.records.input_record import with_recorded_commit
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
+from quorum.orchestration.records.settings_log import read_log
 from quorum.orchestration.setup.resolve import resolve
 from quorum.orchestration.setup.resume.config import with_defaults_of_run
 
@@ -401,7 +401,7 @@ def with_majority_check(
     if trial.is_free_text or config.rollout.completions_per_prompt < 2 or not config.rollout.temperature:
         return trial
     stored = stored_config(path)
-    config = with_defaults_of_run(config, stored, logged_choices(path, stored))
+    config = with_defaults_of_run(config, stored, read_log(path).choices)
     config = with_recorded_commit(config, path)
     rollout = config.rollout
     sources = tuple(

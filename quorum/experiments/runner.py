@@ -33,12 +33,12 @@ from quorum.orchestration.jobs.client import Job, Jobs
 from quorum.orchestration.jobs.following import OutageTolerantCaller
 from quorum.orchestration.jobs.submissions import submission_from_config
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.choice_files import logged_choices
 from quorum.orchestration.records.input_record import with_recorded_commit
 from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
+from quorum.orchestration.records.settings_log import read_log
 from quorum.orchestration.setup.choosers.holdout import needs_evaluation_data, with_holdout
 from quorum.orchestration.setup.labels import check_label_table
 from quorum.orchestration.setup.resume.config import with_defaults_of_run, with_parts_of_run
@@ -114,7 +114,7 @@ class ArmRun:
         if not (self.path / "run.json").is_file():
             return "new"
         held = stored_config(self.path)
-        wanted = with_defaults_of_run(self.trained_config, held, logged_choices(self.path, held))
+        wanted = with_defaults_of_run(self.trained_config, held, read_log(self.path).choices)
         wanted = with_recorded_commit(wanted, self.path)
         different = result_differences(held, wanted) if self.has_parent_model(held.model.path) else ["starts_from"]
         if different:
@@ -256,20 +256,10 @@ def _steps_left(run: ArmRun) -> int:
     return run.config.run.num_steps - (0 if status == "new" else max(checkpoint_steps(run.path), default=0))
 
 
-def _resume_overrides(run: ArmRun) -> list[str]:
-    """Return the experiment's overrides of settings for which the run has stored an override too.
-
-    A resume applies the stored overrides on top of `run.trained_config`, so these must be repeated to take effect.
-    """
-    stored = {word.partition("=")[0].strip() for word in read_info(run.path).overrides}
-    return [word for word in run.overrides if word.partition("=")[0].strip() in stored]
-
-
 def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
     began = time.monotonic()
     try:
-        overrides = _resume_overrides(run) if is_begun else []
-        train(run.trained_config, overrides, resume=run.path if is_begun else None)
+        train(run.trained_config, resume=run.path if is_begun else None)
     except Interrupted as stopped:
         stopped.way_on = None  # That command would resume only this run.
         stopped.add_note("Run the same command again to resume the experiment.")

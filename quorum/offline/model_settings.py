@@ -27,7 +27,7 @@ def overrides_of_run(model: str, data: str) -> list[str]:
     """
     folder = Path(model).absolute()
     file = folder.parent / "config.yaml"
-    if folder.name != FOLDER or not file.is_file() or run_of_config(file) is None:
+    if folder.name != FOLDER or run_of_config(file) is None:
         return []
     config = stored_config(folder.parent)
     if config.run.plugins:  # An override counts as approved, so the stored modules need their approval first.

@@ -30,7 +30,7 @@ from quorum.orchestration.cluster.stored_address import with_reachable_cluster
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.groups.votes import kept_states, label_history, prompt_histories
 from quorum.orchestration.driver.reporting.step_metrics import learn_metrics
-from quorum.orchestration.driver.settings import budget_choices
+from quorum.orchestration.driver.settings import reduced_micro_batch
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
 from quorum.orchestration.records.group_table import (
     VOTE_FIELDS,
@@ -296,7 +296,7 @@ def replay(
         say(
             "Other rules or plug-in code read these steps' answers. The replay trains on them, and does not check them."
         )
-    reduced = budget_choices(config, path)
+    reduced = reduced_micro_batch(config, path)
     for learned in describe_choices(reduced):
         say(f"{learned} Earlier steps were packed differently, so their replay can differ by rounding.")
     # Weight checksums use the samplers' precision. Set it to float32, so that the comparison covers every bit.

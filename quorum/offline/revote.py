@@ -45,6 +45,7 @@ from quorum.orchestration.records.group_table import (
     to_batch,
 )
 from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.settings_log import has_settings
 from quorum.voting.api import READING, VotedGroup, Voting, default_section
 from quorum.voting.balance import check_batch_size
 from quorum.voting.equivalence import make_equivalence
@@ -323,7 +324,7 @@ def _find_run_config(paths: Sequence[Path]) -> RunConfig | None:
     """Return the run configuration if all files are in the `groups/` folder of one run, and None otherwise."""
     folders = {path.absolute().parent for path in paths}
     home = folders.pop()
-    is_run = not folders and home.name == "groups" and (home.parent / "config.yaml").is_file()
+    is_run = not folders and home.name == "groups" and has_settings(home.parent)
     return stored_config(home.parent) if is_run else None
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 
@@ -14,3 +14,12 @@ def flattened(tree: Any, name: str = "") -> Iterator[tuple[str, Any]]:
             yield from flattened(value, f"{name}.{key}" if name else str(key))
     else:
         yield name, tree
+
+
+def value_at(tree: Any, keys: Iterable[str]) -> Any:
+    """Return the value at a path of keys and list indices. Raise LookupError if there is none."""
+    for key in keys:
+        if not isinstance(tree, Mapping | list):
+            raise LookupError(key)
+        tree = tree[key] if isinstance(tree, Mapping) else tree[int(key)]
+    return tree

@@ -8,6 +8,7 @@ from quorum.registry import built_in_name
 from quorum.voting.balance import MIN_GROUPS, check_batch_size, is_balanced
 
 from ...records.run_config import stored_config
+from ...records.settings_log import has_settings
 from ..stored_groups import GroupSource
 
 MAX_CLASSES = 10
@@ -25,7 +26,7 @@ def check_balance(config: RunConfig, source: GroupSource | None = None) -> None:
     reason = f"voting.rule={config.voting.rule.name} selects wrong labels if the prompts are sorted by class"
     if config.run.mode != "train_only" and not config.data.shuffle:
         raise ConfigError(f"{reason}, but data.shuffle is false. Set data.shuffle=true.")
-    if source and (source.path / "config.yaml").is_file() and not stored_config(source.path).data.shuffle:
+    if source and has_settings(source.path) and not stored_config(source.path).data.shuffle:
         raise ConfigError(
             f"{reason}, but the run {source.path} had data.shuffle=false. Set data.groups to a shuffled run."
         )

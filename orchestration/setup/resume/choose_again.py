@@ -12,9 +12,8 @@ from operator import attrgetter
 from quorum.configs.choices import Choice, latest_choices, with_choices
 from quorum.configs.identity import SAMPLING, is_changeable, is_under
 from quorum.configs.schema import RunConfig
-from quorum.configs.setting_names import all_settings, differing_settings, settings_of
+from quorum.configs.setting_names import all_settings, differing_settings
 
-from ...records.choice_files import logged_choices, read_learned_budgets
 from ..choosers.draft import COMPLETION, PROMPT
 from ..choosers.length import DECAY, STEPS
 from ..choosers.token_limits import EVALUATION_LIMIT
@@ -23,7 +22,6 @@ from .user_changes import EVALUATION_DATA, UserChanges, reopened
 
 _STEP = ("rollout.prompts_per_step", "rollout.completions_per_prompt", "learner.updates_per_step")
 _EVALUATION_SIZE = ("evaluation.max_prompts", "evaluation.completions_per_prompt")
-_INTERVALS = ("checkpoint.every_steps", "guard.patience_steps", "evaluation.every_steps", "evaluation.doubling_from")
 _MEASURED = frozenset({COMPLETION, EVALUATION_LIMIT, "rollout.max_model_len"})
 """The settings that a pilot chooses."""
 _PILOT_INPUTS = ("model", "data", EVALUATION_LIMIT, *SAMPLING)
@@ -33,9 +31,8 @@ _WHY_DEFAULT = "the default suits the changed settings"
 
 def held_in_new_run(changes: UserChanges) -> frozenset[str]:
     """Return the settings that a new run takes from a stored one as they are."""
-    logged = logged_choices(changes.path, changes.last)
-    fallbacks = {choice.setting for choice in logged if choice.kind == "fallback"}
-    return frozenset({"model.revision", "cluster.address", EVALUATION_DATA, *fallbacks})
+    fallbacks = {choice.setting for choice in changes.log.choices if choice.kind == "fallback"}
+    return frozenset({"model.revision", "cluster.address", EVALUATION_DATA, *(fallbacks - changes.released)})
 
 
 def held_in_resume(changes: UserChanges) -> frozenset[str]:
@@ -43,18 +40,18 @@ def held_in_resume(changes: UserChanges) -> frozenset[str]:
 
     The size of a step stays, because users count in steps. The size of an evaluation stays, because another one would
     begin a second curve. The placement follows only the GPUs. A fork with other data gets its own token limits and
-    its own evaluation.
+    its own evaluation. A deleted line makes Quorum choose any setting that a resume may change.
     """
-    held = {name for name in all_settings() if not is_changeable(name)}
-    held |= {*held_in_new_run(changes), *PLACEMENT, *_STEP, COMPLETION, EVALUATION_LIMIT}
+    held = {*PLACEMENT, *_STEP, COMPLETION, EVALUATION_LIMIT}
     if _evaluated_paths(changes.last) == _evaluated_paths(changes.config):
         held.update(_EVALUATION_SIZE)
     if not any(config.run.num_epochs or config.run.max_hours for config in (changes.last, changes.config)):
         held.add(STEPS)
-    if not changes.origins.knows_all_files:  # Its release promised the same intervals in a longer run.
-        held.update(_INTERVALS)
-    if read_learned_budgets(changes.path):
-        held.add(MICRO_BATCH)
+    held.update(row.setting for row in changes.log.latest.values() if row.kind == "fixed")
+    held.update(changes.log.on_top.keys() & {MICRO_BATCH})
+    held -= changes.released
+    held.update(choice.setting for choice in changes.restored)
+    held |= {name for name in all_settings() if not is_changeable(name)} | held_in_new_run(changes)
     if changes.has_other_data:
         held -= {PROMPT, *_MEASURED, *_EVALUATION_SIZE}
     return frozenset(held)
@@ -70,7 +67,7 @@ def as_given(changes: UserChanges, held: Collection[str]) -> RunConfig:
 
 
 def _chosen_settings(changes: UserChanges) -> frozenset[str]:
-    return settings_of(choice.setting for choice in logged_choices(changes.path, changes.last))
+    return frozenset(choice.setting for choice in changes.log.choices)
 
 
 def choose_again(
@@ -95,6 +92,7 @@ def choose_again(
     # A default that today's choosers would have replaced is from an earlier release, and may be the user's wish.
     unexplained = differing_settings(changes.last, before) - chosen
     names = (differing_settings(before, after) - unexplained) & automatic
+    names |= changes.released & automatic & {choice.setting for choice in new_choices}
     has_other_pilot = COMPLETION in names or any(is_under(name, _PILOT_INPUTS) for name in changes.settings)
     if has_other_pilot and COMPLETION not in held:
         names |= _MEASURED & automatic & chosen
@@ -108,6 +106,7 @@ def choose_again(
     def choice_of(name: str) -> Choice:
         return by_setting.get(name) or Choice(name, attrgetter(name)(after), _WHY_DEFAULT)
 
+    names -= changes.released - by_setting.keys()  # These have their defaults already.
     choices = list(map(choice_of, sorted(names)))
     others = sorted((differing_settings(changes.config, after) & automatic) - names)
     return _with_fixes(changes.config, choices, list(map(choice_of, others)))

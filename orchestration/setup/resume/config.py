@@ -12,14 +12,14 @@ from pydantic_core import to_json, to_jsonable_python
 
 from quorum.configs.choices import Choice, with_choices
 from quorum.configs.identity import bit_differences
-from quorum.configs.load import read_places, read_tree
+from quorum.configs.load import read_places
 from quorum.configs.places import moved_paths
 from quorum.configs.run_sections import RunSection
 from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed, given_settings
-from quorum.configs.setting_names import as_unset
+from quorum.configs.setting_names import as_unset, setting_changes
 from quorum.configs.trust import run_of_config
 from quorum.errors import ConfigError
 from quorum.learner.checkpoint import read_manifest
@@ -28,28 +28,27 @@ from quorum.utils.ray_job import is_ray_job
 from quorum.utils.terminal import counted, shell_quote
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
-from ...config_loader import registries
 from ...monitoring.account import read_account
 from ...records.checkpoint import latest_checkpoint, latest_name
 from ...records.code_record import code_changes
 from ...records.fork_record import CHECKPOINT_PATH
 from ...records.remote_fetch import fetch_run
-from ...records.run_config import last_config, setting_changes, stored_config, with_moved_evaluation_data
+from ...records.run_config import saved_settings, stored_config, with_records
 from ...records.run_dir import original_of, read_info, resolve_run
+from ...records.setting_rows import NO_STORE
 from ...records.store import is_url
 from ...records.stretches import Stretch
 from ..checks.model_checks import check_same_rope
 from ..choosers.hardware import HARDWARE_SETTINGS
 from ..choosers.holdout import needs_evaluation_data, watching_training_prompts, with_held_out_parts
-from ..evaluation_data import with_replaced_files, with_splits_of_run
+from ..evaluation_data import with_moved_evaluation_data, with_replaced_files, with_splits_of_run
 from .choose_again import as_given, held_in_resume
 from .fork_data import DATA_SETTINGS, may_take_other_data, names_other_data, with_other_data
 from .run_split import with_resumed_split
 from .same_data import check_same_prompts, has_same_data
 from .steering import last_settings, refuse_fixed_changes, with_own_evaluation_limit
 from .stretch_text import describe_stretch
-from .unrecorded_edits import refuse_unrecorded_edit
-from .user_changes import UserChanges, find_changes
+from .user_changes import EVALUATION_DATA, UserChanges, find_changes
 
 _LOG = logging.getLogger(__name__)
 
@@ -68,29 +67,22 @@ def resumed_changes(source: str | Path | RunConfig | None, overrides: Sequence[s
     Raises:
         ConfigError: The run cannot continue with the changes.
     """
-    if is_url(str(resume)):
-        if CHECKPOINT_PATH.fullmatch(str(resume)):
-            raise ConfigError(
-                f"Cannot fork from {resume}, because a fork needs the run's directory. Download the run's folder from "
-                "the store, and give the checkpoint's path in it."
-            )
-        resume, overrides = fetch_run(str(resume), overrides)
-    path = resolve_run(str(resume))
+    path, overrides = _local_run(resume, overrides)
     if (home := run_of_config(source)) and home.samefile(path):
         source = None
-    given = stored_config(path, overrides, registries(), source=source, allows_conflicts=True)
-    _refuse_another_place(path, given, overrides)
-    changes = find_changes(path, given, overrides, source)
+    changes = find_changes(path, source, overrides)
+    _refuse_another_place(path, changes.config, overrides)
     old, words = changes.last, changes.words
-    refuse_unrecorded_edit(path, old)
-    new = _without_store_of_original(path, changes.config, old, overrides)
+    new = _without_store_of_original(path, with_records(changes.config, path), old, overrides)
+    if new.run.copy_to != changes.config.run.copy_to:
+        changes = changes.with_origin("run.copy_to", NO_STORE)
     new = _with_values_of_run(with_replaced_files(new, old, words), old)
     trained = last_settings(path, old)
     is_fork = may_take_other_data(path, new)
     has_other_data = is_fork and names_other_data(old, new)
     if not has_other_data:
         new = read_places(path).with_prompt_ids(with_moved_evaluation_data(new, old, words))
-        new = with_own_evaluation_limit(path, trained, new, words)
+        new = with_own_evaluation_limit(changes, trained, new)
     refuse_fixed_changes(path, trained, new, overrides, DATA_SETTINGS if has_other_data else ())
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = changed(new, {"run.dir": str(path)})
@@ -108,9 +100,24 @@ def resumed_changes(source: str | Path | RunConfig | None, overrides: Sequence[s
     return replace(changes, config=new, has_other_data=has_other_data)
 
 
+def _local_run(resume: str | Path, overrides: Sequence[str]) -> tuple[Path, Sequence[str]]:
+    """Return the run's directory and the remaining overrides. A run that a URL names is fetched first."""
+    if is_url(str(resume)):
+        if CHECKPOINT_PATH.fullmatch(str(resume)):
+            raise ConfigError(
+                f"Cannot fork from {resume}, because a fork needs the run's directory. Download the run's folder from "
+                "the store, and give the checkpoint's path in it."
+            )
+        resume, overrides = fetch_run(str(resume), overrides)
+    return resolve_run(str(resume)), overrides
+
+
 def _with_enough_prompts(changes: UserChanges) -> RunConfig:
-    """Keep a resumed run guarded if the user replaces its evaluation data by a few prompts."""
+    """Keep a resumed run guarded if the user replaces its evaluation data by a few prompts, or deletes it."""
     config = changes.config
+    if EVALUATION_DATA in changes.released:  # The run returns to its own hold-out, if it has one.
+        config = with_held_out_parts(config)
+        return config if config.evaluation.data else watching_training_prompts(config)
     is_replaced = config.evaluation.data != changes.last.evaluation.data and bool(config.evaluation.data)
     if not is_replaced or not changes.last.selects_model or "checkpoint.export" in changes.own:
         return config
@@ -210,7 +217,7 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch
             "for another step. To continue, raise run.max_hours, which counts all starts together."
         )
     notes = _refuse_to_train_nothing(path, found[1].step, new.run) if found is not None else []
-    old = last_config(path)
+    old = stored_config(path)
     check_same_rope(old, new, "resume")
     if found is not None:
         _check_selection(old, new)
@@ -251,7 +258,7 @@ def _check_selection(old: RunConfig, new: RunConfig) -> None:
 
 def _describe_changes(path: Path, old: RunConfig, new: RunConfig, steered: Collection[str]) -> Iterator[str]:
     """Yield a note for each file that was found at a new path, and for each changed setting that is not `steered`."""
-    for before, after in moved_paths(read_tree(path / "config.yaml")[0], stored_config(path)).items():
+    for before, after in moved_paths(saved_settings(path), old).items():
         yield f"The run's input {before} is now at {after}."
     for change in setting_changes(old, new):
         before, after = to_json(change.old).decode(), to_json(change.new).decode()

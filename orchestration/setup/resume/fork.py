@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from quorum.configs import trust
-from quorum.configs.load import given_value
+from quorum.configs.load import given_value, put_value
 from quorum.configs.sections import changed
+from quorum.configs.setting_names import settings_of
 from quorum.errors import ConfigError, DataError
 from quorum.utils.ray_job import refuse_run_dir_in_upload
 from quorum.utils.terminal import shell_quote
@@ -16,13 +18,15 @@ from quorum.utils.terminal import shell_quote
 from ...records.checkpoint import checkpoint_of_step, checkpoint_steps
 from ...records.fork_files import ForkFiles
 from ...records.fork_record import CHECKPOINT_PATH, ForkRecord, read_fork
-from ...records.run_config import config_edits, last_config
+from ...records.run_config import stored_config
 from ...records.run_dir import already_exists_error, is_vacant, read_info
+from ...records.setting_rows import NO_STORE, SettingRow, SettingsLog, setting_values
+from ...records.settings_log import read_log
 from ...records.store import is_url
-from ...records.stretches import Stretch, read_stretches, values_before, with_values
+from ...records.stretches import Stretch, read_stretches
 from ...records.trained_questions import questions_of_earlier_data
+from .edited_settings import edited_settings
 from .stretch_text import stretches_in_force
-from .unrecorded_edits import refuse_unrecorded_edit
 
 
 def fork_directory(parent: Path, checkpoint: str | Path, overrides: Sequence[str]) -> str:
@@ -55,12 +59,8 @@ def plan_fork(parent: Path, checkpoint: str | Path, overrides: Sequence[str]) ->
     _, state = checkpoint_of_step(parent, step)
     if step not in checkpoint_steps(parent):
         raise DataError(f"Run {parent} has gone back behind {checkpoint}. Give a checkpoint up to checkpoints/latest.")
-    last = last_config(parent)
-    refuse_unrecorded_edit(parent, last)
-    edits = [edit for edit in config_edits(parent, last) if not edit.startswith("run.copy_to=")]
-    kept, undone = _split_stretches(parent, step)
-    config = changed(with_values(last, values_before(undone)), {"run.copy_to": ""})
-    trust.ask(config, parent / "config.yaml", overrides, is_used=True)
+    config = changed(stored_config(parent), {"run.copy_to": ""})
+    trust.ask(config, parent / trust.VIEW_FILE, overrides, is_used=True)
     info = read_info(parent)
     record = ForkRecord(parent=str(parent), parent_id=info.run_id, step=step, incarnation=info.incarnation)
     if (earlier := read_fork(parent)) is not None:
@@ -72,11 +72,36 @@ def plan_fork(parent: Path, checkpoint: str | Path, overrides: Sequence[str]) ->
             held_out_questions=earlier.held_out_questions,
             trained_questions=tuple(sorted(questions_of_earlier_data(earlier))),
         )
-    return ForkFiles(record, config, edits, kept)
+    return ForkFiles(record, *_inherited_settings(parent, step, info.incarnation))
 
 
-def _split_stretches(parent: Path, step: int) -> tuple[list[Stretch], list[Stretch]]:
-    """Return the parent's stretches that a fork at `step` keeps, and the later ones whose changes it undoes.
+def _inherited_settings(parent: Path, step: int, incarnation: int) -> tuple[SettingsLog, dict[str, Any]]:
+    """Return the log and the content of `config.yaml` with which a fork at `step` begins.
+
+    The log is the parent's, up to the first stretch that the fork undoes. The user's other later changes become edits
+    of `config.yaml`, so that Quorum chooses again whatever depends on them.
+    """
+    log = read_log(parent)
+    undone = _undone_stretches(parent, step)
+    prefix = log.before(undone[0].incarnation) if undone else log
+    steered = settings_of(name for stretch in undone for name in stretch.changes)
+    edited = edited_settings(parent)
+    latest = dict(setting_values(edited.tree))
+    carried = (log.request.keys() - steered) | edited.origins.keys()
+    deleted = (prefix.request.keys() - log.request.keys() - steered) | edited.released
+    view: dict[str, Any] = {}
+    for name, value in (dict.fromkeys(edited.origins) | dict(setting_values(prefix.tree()))).items():
+        is_latest = name in carried or log.latest[name].value == value  # Only the latest values have their secrets.
+        if name not in deleted:
+            put_value(view, name.split("."), latest.get(name, value) if is_latest else value)
+    put_value(view, ["run", "copy_to"], "")
+    rows = [row for row in prefix.rows if row.author != "guard"]  # The fork logs what its own guard.jsonl says.
+    no_store = SettingRow(setting="run.copy_to", value="", author="user", reason=NO_STORE.reason)
+    return SettingsLog((*rows, replace(no_store, step=step, incarnation=incarnation))), view
+
+
+def _undone_stretches(parent: Path, step: int) -> list[Stretch]:
+    """Return the parent's last stretches, whose changes a fork at `step` undoes.
 
     A change of the prompts or of the grading stays, because the parent's stored scores follow it.
     """
@@ -87,4 +112,4 @@ def _split_stretches(parent: Path, step: int) -> tuple[list[Stretch], list[Stret
         if begins.get(stretch.incarnation, stretch.step) <= step or stretch.regrades or stretch.has_other_prompts:
             break
         count -= 1
-    return stretches[:count], stretches[count:]
+    return stretches[count:]

@@ -7,6 +7,7 @@ from dataclasses import replace
 from operator import attrgetter
 
 from quorum.configs.choices import Choice, latest_choices
+from quorum.configs.identity import RESIZABLE
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed, without_settings
 from quorum.errors import QuorumError
@@ -15,8 +16,7 @@ from quorum.utils.terminal import counted
 from ...cluster.gpus import Gpu
 from ...planning.layout import COUNT_SETTINGS, LAYOUT_SETTINGS, num_gpus
 from ...planning.memory import GIB
-from ...records.choice_files import logged_choices, read_learned_budgets
-from ...records.layout_record import RESIZABLE, LayoutRecord, read_layout
+from ...records.setting_rows import RunGpus
 from ..choosers.draft import Draft
 from ..machine import Machine
 from .user_changes import UserChanges
@@ -30,19 +30,18 @@ class ResumedLayout:
 
     def __init__(self, changes: UserChanges, config: RunConfig, machine: Machine) -> None:
         """Read the records of the resumed run. `config` is that of the resume."""
-        self.config, self.path, self.machine = config, changes.path, machine
-        self._stored = changes.last
-        self._choices = logged_choices(self.path, self._stored)
-        self._before = read_layout(self.path)
-        self.record = layout_record(config, machine, changes.own)
-        """The record to store for this resume."""
-        if self._before is not None and self.record.num_gpus and not self.record.gpu_gib:
+        self.config, self.machine = config, machine
+        self._stored, self._log = changes.last, changes.log
+        self._automatic = RESIZABLE - changes.own
+        self.gpus = run_gpus(config, machine, changes.own)
+        """The GPUs to record for this resume."""
+        if (before := self._log.gpus) is not None and self.gpus.num_gpus and not self.gpus.gpu_gib:
             # An autoscaling cluster may have no GPU node at the moment.
-            self.record = replace(self.record, gpu_name=self._before.gpu_name, gpu_gib=self._before.gpu_gib)
+            self.gpus = replace(self.gpus, gpu_name=before.gpu_name, gpu_gib=before.gpu_gib)
 
     def has_other_gpus(self) -> bool:
         """Return whether the number or the type of the run's GPUs has changed."""
-        before, now = self._before, self.record
+        before, now = self._log.gpus, self.gpus
         if not now.num_gpus:
             return False
         used = num_gpus(self._stored)
@@ -67,8 +66,8 @@ class ResumedLayout:
 
         A fallback stays. However, the number of samplers follows the GPUs, and micro-batches may become smaller still.
         """
-        fallbacks = {choice.setting for choice in self._choices if choice.kind == "fallback"}
-        names = set(self.record.automatic) - (fallbacks - {*COUNT_SETTINGS, MICRO_BATCH})
+        fallbacks = {choice.setting for choice in self._log.choices if choice.kind == "fallback"}
+        names = set(self._automatic) - (fallbacks - {*COUNT_SETTINGS, MICRO_BATCH})
         if not names.issuperset(COUNT_SETTINGS):
             names -= PLACEMENT
         return sorted(names)
@@ -78,16 +77,16 @@ class ResumedLayout:
         names = self._open_settings()
         fixed = {name: attrgetter(name)(self.config) for name in (*RESIZABLE, "learner.lora.rank")}
         config = without_settings(changed(self.config, fixed), names)
-        if MICRO_BATCH in names and (reduced := read_learned_budgets(self.path).values()):
+        if MICRO_BATCH in names and (reduced := self._log.on_top.get(MICRO_BATCH)):
             # The choosers start from this size, and only ever lower it.
-            config = changed(config, {MICRO_BATCH: min(reduced)})
+            config = changed(config, {MICRO_BATCH: reduced.value})
             config.learner.model_fields_set.discard("max_tokens_per_micro_batch")
         return config
 
     def changes(self, draft: Draft) -> list[Choice]:
         """Return the choices that turn the stored layout into that of `draft`, which started from `reopened`."""
         chosen = {choice.setting: choice for choice in latest_choices(draft.choices)}
-        reason = f"the run resumes on {counted(self.record.num_gpus, 'GPU')}"
+        reason = f"the run resumes on {counted(self.gpus.num_gpus, 'GPU')}"
         choices = []
         for name in self._open_settings():
             choice = chosen.get(name) or Choice(name, attrgetter(name)(draft.config), reason)
@@ -96,12 +95,11 @@ class ResumedLayout:
         return choices
 
 
-def layout_record(config: RunConfig, machine: Machine, own: Collection[str]) -> LayoutRecord:
-    """Return the record of a run in which the user has set the settings `own`."""
-    automatic = RESIZABLE - set(own)
+def run_gpus(config: RunConfig, machine: Machine, own: Collection[str]) -> RunGpus:
+    """Return the GPUs of a run in which the user has set the settings `own`."""
     count = 0
     if machine.device == "cuda":
-        count = machine.usable_gpus(config) if set(COUNT_SETTINGS) <= set(automatic) else num_gpus(config)
+        count = machine.usable_gpus(config) if set(COUNT_SETTINGS).isdisjoint(own) else num_gpus(config)
     largest = max(machine.gpus, key=lambda gpu: (gpu.num_bytes or 0, gpu.name), default=Gpu())
     gib = round((largest.num_bytes or 0) / GIB)
-    return LayoutRecord(num_gpus=count, gpu_name=largest.name, gpu_gib=gib, automatic=sorted(automatic))
+    return RunGpus(num_gpus=count, gpu_name=largest.name, gpu_gib=gib)

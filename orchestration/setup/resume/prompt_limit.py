@@ -13,14 +13,14 @@ from quorum.data.model_files import load_tokenizer
 from quorum.errors import DataError
 from quorum.types import Role
 
-from ...records.run_config import last_config
+from ...records.run_config import stored_config
 from ..inputs import load_evaluation_prompts, load_run_prompts
 from .same_data import changes_extractor, has_stored_hash, stored_prompts
 
 
 def prompt_limit_choices(config: RunConfig, path: Path) -> list[Choice]:
     """Choose a higher `data.max_prompt_tokens` if other rules or another extractor have lengthened the prompts."""
-    stored = last_config(path)
+    stored = stored_config(path)
     if config.run.mode == "train_only" or not (follows_other_rules(path) or changes_extractor(config, stored)):
         return []
     try:

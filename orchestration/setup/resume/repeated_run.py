@@ -8,13 +8,12 @@ from operator import attrgetter
 from pathlib import Path
 
 from quorum.configs.choices import Choice
-from quorum.configs.load import load_config
+from quorum.configs.load import own_tree
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed, without_settings
 from quorum.configs.setting_names import names_in
+from quorum.configs.trust import VIEW_FILE
 
-from ...config_loader import registries
-from ...records.choice_files import logged_choices
 from ...records.split_record import held_out_parts
 from ..evaluation_data import with_replaced_files
 from .user_changes import EVALUATION_DATA, UserChanges, find_changes
@@ -22,19 +21,18 @@ from .user_changes import EVALUATION_DATA, UserChanges, find_changes
 
 def repeated_changes(home: Path, overrides: Sequence[str]) -> UserChanges:
     """Load the settings of the run in `home` with `overrides`. After any change, an automatic hold-out is unset."""
-    file = home / "config.yaml"
-    changes = find_changes(home, load_config(file, overrides, registries(), allows_conflicts=True), overrides)
+    changes = find_changes(home, None, overrides)
     config = with_replaced_files(changes.config, changes.last, changes.words)
     if changes.settings and EVALUATION_DATA not in changes.last_own:
         config = _without_automatic_holdout(config, changes)
-    origins = replace(changes.origins, files={}, knows_all_files=True).with_file(file)
-    return replace(changes, config=config, origins=origins)
+    authorship = replace(changes.authorship, file=own_tree(home / VIEW_FILE))
+    return replace(changes, config=config, authorship=authorship)
 
 
 def kept_choices(changes: UserChanges) -> list[Choice]:
     """Return the stored run's choices that the user has not replaced, which the new run logs as its own."""
     config = changes.config
-    kept = [choice for choice in logged_choices(changes.path, config) if choice.setting not in changes.own]
+    kept = [choice for choice in changes.log.choices if choice.setting not in changes.own and choice.holds_in(config)]
     return [replace(choice, value=attrgetter(choice.setting)(config)) for choice in kept]  # The log holds JSON values.
 
 

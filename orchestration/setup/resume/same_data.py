@@ -17,7 +17,7 @@ from quorum.utils.terminal import shell_quote
 from ...records.checkpoint import latest_name
 from ...records.fork_record import first_group_id
 from ...records.group_table import read_file
-from ...records.run_config import last_config
+from ...records.run_config import stored_config
 from ...records.run_dir import read_info
 from ...records.run_reader import RunReader
 from ...records.split_record import held_out_parts
@@ -79,7 +79,7 @@ def _is_rendered_differently(path: Path, new: RunConfig) -> bool:
         return False
     if follows_other_rules(path):
         return _has_stored_questions(path, new) and not _has_other_row_count(path, new)
-    stored = last_config(path)
+    stored = stored_config(path)
     return changes_extractor(new, stored) and has_stored_hash(new, stored, path)
 
 

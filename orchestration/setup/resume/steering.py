@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any
-
-from pydantic_core import to_jsonable_python
 
 from quorum.configs.identity import STEERABLE, identity_differences, is_under
 from quorum.configs.load import follows_other_rules
 from quorum.configs.schema import RunConfig
-from quorum.configs.secrets import hide_secrets
 from quorum.configs.sections import changed
+from quorum.configs.setting_names import names_in
 from quorum.errors import ConfigError
 from quorum.utils.terminal import shell_quote
 
@@ -20,13 +17,16 @@ from ...planning.memory import keeps_average
 from ...records.checkpoint import checkpoint_steps, latest_name
 from ...records.code_record import edited_readers
 from ...records.guard_record import GuardRecord
-from ...records.run_config import last_config, setting_changes
+from ...records.run_config import stored_config
 from ...records.run_dir import read_info
 from ...records.split_record import held_out_parts
-from ...records.stretches import Stretch, config_of_attempt
+from ...records.stretches import Stretch, config_of_attempt, steered_settings
+from ..choosers.draft import COMPLETION
+from ..choosers.token_limits import EVALUATION_LIMIT
 from ..labels import needs_pairs
 from .model_versions import renamed_models
 from .stretch_text import stretches_in_force
+from .user_changes import UserChanges
 
 
 def last_settings(path: Path, last: RunConfig) -> RunConfig:
@@ -101,20 +101,21 @@ def _commands_for_new_run(path: Path, old: RunConfig, fixed: Collection[str], ov
     return [*commands, " ".join(map(shell_quote, ["quorum", "train", str(path / "config.yaml"), *words]))]
 
 
-def with_own_evaluation_limit(path: Path, old: RunConfig, new: RunConfig, overrides: Sequence[str]) -> RunConfig:
+def with_own_evaluation_limit(changes: UserChanges, old: RunConfig, new: RunConfig) -> RunConfig:
     """Return `new` with the evaluations' earlier completion limit, which would otherwise follow that of training."""
-    name, limit = "evaluation.max_completion_tokens", old.evaluation_completion_tokens
-    is_typed = any(word.startswith(f"{name}=") for word in overrides)
-    is_following = new.evaluation.max_completion_tokens is None and not is_typed
-    if is_following and new.evaluation_completion_tokens != limit and checkpoint_steps(path):
-        return changed(new, {name: limit})
+    limit = old.evaluation_completion_tokens
+    is_asked = EVALUATION_LIMIT in {*changes.released, *names_in(changes.words)}
+    is_following = new.evaluation.max_completion_tokens is None and not is_asked
+    may_differ = new.evaluation_completion_tokens != limit or COMPLETION in changes.released
+    if is_following and may_differ and checkpoint_steps(changes.path):
+        return changed(new, {EVALUATION_LIMIT: limit})
     return new
 
 
 def new_stretch(path: Path, new: RunConfig, prompts_hash: str, *, has_other_data: bool = False) -> Stretch | None:
     """Return the stretch that a resume with the settings `new` begins, or None if it only continues the last one."""
     info = read_info(path)
-    old = last_settings(path, last_config(path))
+    old = last_settings(path, stored_config(path))
     stretch = Stretch(
         incarnation=info.incarnation + 1,
         step=max(checkpoint_steps(path), default=0),
@@ -127,23 +128,3 @@ def new_stretch(path: Path, new: RunConfig, prompts_hash: str, *, has_other_data
     # The steps after an earlier checkpoint were trained with other settings than they will be now.
     goes_back = any(stretch.step < earlier.step for earlier in stretches_in_force(path))
     return stretch if stretch.has_changes or goes_back else None
-
-
-def steered_settings(old: RunConfig, new: RunConfig) -> dict[str, tuple[Any, Any]]:
-    """Return the old and the new JSON value of each changed setting. A file that has only moved is no change."""
-    different = identity_differences(old, new)
-    pairs = {
-        change.name: (change.old, change.new)
-        for change in setting_changes(old, new)
-        if is_under(change.name, STEERABLE) and any(is_under(name, (change.name,)) for name in different)
-    }
-    sets = {
-        "data.train": (old.data.train, new.data.train),
-        "evaluation.data": (old.evaluation.data, new.evaluation.data),
-    }
-    for name, (before, after) in sets.items():
-        for index, (one, other) in enumerate(zip(before, after, strict=False)):
-            if one.extractor != other.extractor:
-                pairs[f"{name}.{index}.extractor"] = one.extractor, other.extractor
-    shown = hide_secrets(to_jsonable_python(pairs))
-    return {name: (before, after) for name, (before, after) in shown.items()}

@@ -5,15 +5,16 @@ A change counts the same whether it was typed, or edited into the user's file or
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from pathlib import Path
 
-from quorum.configs.load import own_tree
+from quorum.configs.choices import Choice, latest_choices, with_choices
+from quorum.configs.load import given_value, is_preset, load_stored, own_tree
 from quorum.configs.saved_values import named_settings
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import changed, given_settings
+from quorum.configs.sections import changed, given_settings, without_settings
 from quorum.configs.setting_names import (
     all_settings,
     as_unset,
@@ -22,14 +23,19 @@ from quorum.configs.setting_names import (
     names_in,
     settings_of,
 )
+from quorum.utils.ray_job import is_ray_job
 
-from ...records.choice_files import logged_choices
-from ...records.layout_record import RESIZABLE, read_layout
-from ...records.origins import Origins, read_origins
-from ...records.run_config import config_edits, file_edits, last_config, typed_overrides
+from ...config_loader import registries
+from ...records.fork_record import origin_step
+from ...records.run_config import stored_config
+from ...records.setting_rows import EDITED, NO_STORE, PRESET, SCALED, TYPED, Origin, SettingsLog
+from ...records.settings_log import Authorship
+from .edited_settings import edited_settings, origin_of_file
+from .presets import check_preset
 
 EVALUATION_DATA = "evaluation.data"
-_PLACES = frozenset({"run.dir", "run.copy_to", "cluster.address"})
+_ADDRESS = "cluster.address"
+_PLACES = frozenset({"run.dir", "run.copy_to", _ADDRESS})
 """Settings that only say where a run is. Changing them chooses nothing again."""
 
 
@@ -38,74 +44,103 @@ class UserChanges:
     """A stored run's settings before and after the changes that the user has made since its last start."""
 
     path: Path
+    log: SettingsLog
     last: RunConfig
-    last_own: frozenset[str]
-    """The user's own settings in `last`."""
     config: RunConfig
     """The run's settings with the changes. The automatic ones still have their stored values."""
-    origins: Origins
+    authorship: Authorship
     """The record to store with `config`."""
-    words: Sequence[str]
-    """The changes as overrides."""
+    words: Sequence[str] = ()
+    """The new and changed values as overrides."""
+    released: frozenset[str] = frozenset()
+    """The settings whose lines the user has deleted. `config` has their defaults, or the `restored` values."""
+    restored: Sequence[Choice] = ()
+    """The pilot's values of released settings."""
     has_other_data: bool = False
     """Whether the run is a fork that takes other training prompts."""
 
     @property
     def own(self) -> frozenset[str]:
         """The user's own settings in `config`."""
-        return frozenset(self.origins.own or ())
+        return frozenset(self.authorship.request)
+
+    @property
+    def last_own(self) -> frozenset[str]:
+        """The user's own settings in `last`."""
+        return frozenset(self.log.request)
 
     @property
     def settings(self) -> frozenset[str]:
-        """The settings that have another value, or that the user has set for the first time."""
+        """The settings that have another value, that the user has set for the first time, or has released."""
         data = {"data.train"} if self.has_other_data else set()
-        return (differing_settings(self.last, self.config) | (self.own - self.last_own) | data) - _PLACES
+        return (
+            differing_settings(self.last, self.config) | (self.own - self.last_own) | self.released | data
+        ) - _PLACES
+
+    def with_origin(self, name: str, origin: Origin) -> UserChanges:
+        """Return the changes with another origin of the setting `name`."""
+        request = {**self.authorship.request, name: origin}
+        return replace(self, authorship=replace(self.authorship, request=request))
 
 
-def new_origins(given: RunConfig, source: str | Path | RunConfig | None) -> Origins:
-    """Return the record of a new run. `given` is its configuration before any choice."""
-    own = set(all_settings() & given_settings(given))
+def new_authorship(
+    given: RunConfig, source: str | Path | RunConfig | None, overrides: Sequence[str] = ()
+) -> Authorship:
+    """Return the authors of a new run's settings. `given` is its configuration before any choice."""
+    own = all_settings() & given_settings(given)
+    origins = dict.fromkeys(own, PRESET)
+    file = {}
+    if source is not None and not is_preset(source):
+        file = own_tree(source)
+        origins |= dict.fromkeys(own & settings_of(named_settings(file)), origin_of_file(source))
+    origins |= dict.fromkeys(own & settings_of(names_in(overrides)), TYPED)
     if any("part" in one.model_fields_set for one in given.data.train):  # The user has divided the data.
-        own.add(EVALUATION_DATA)
-    return Origins(_stored_names(own, given), knows_all_files=True).with_file(source)
+        origins.setdefault(EVALUATION_DATA, origins["data.train"])
+    return Authorship(_request(origins, given), file)
 
 
-def find_changes(
-    path: Path, config: RunConfig, overrides: Sequence[str], source: str | Path | RunConfig | None = None
-) -> UserChanges:
-    """Compare the run in `path` with `config`, which was loaded from it with `source` and `overrides`."""
-    last = last_config(path)
-    origins = read_origins(path)
-    last_own = _inferred_own(path, last) if origins.own is None else frozenset(origins.own)
-    in_file = [] if source is None else file_edits(path, source)[0]
-    words = [*config_edits(path, last), *in_file, *overrides]
-    named = names_in(words) | set(() if source is None else named_settings(own_tree(source)))
+def find_changes(path: Path, source: str | Path | RunConfig | None, overrides: Sequence[str]) -> UserChanges:
+    """Load the run in `path` with the edits of its `config.yaml`, those of `source`, and `overrides`, in this order.
+
+    Raises:
+        ConfigError: a setting is invalid or needs approval, or `source` has a preset for another model or other data.
+    """
+    edited = edited_settings(path)
+    log = edited.log
+    if source is not None:
+        edited.apply_file(source, overrides)
+    edited.mark(overrides, TYPED)
+    config = load_stored(
+        path, edited.tree, overrides, registries(), source=source, edits=edited.file_edits, allows_conflicts=True
+    )
+    words = [*edited.view_edits, *edited.file_edits, *overrides]
     if "run.num_steps" in names_in(words) and "run.num_epochs" not in names_in(words):
         config = changed(config, {"run.num_epochs": None})
-    own = last_own | settings_of(named) | differing_settings(last, config)
-    origins = replace(origins, own=_stored_names(own, config)).with_file(source)
-    return UserChanges(path, last, last_own, config, origins, words)
+    released = frozenset(edited.released)
+    origins = {name: origin for name, origin in log.request.items() if name not in released} | edited.origins
+    restored = _choices_of_pilot(path, log, released)
+    # Whatever is unset would be filled in from the run.
+    config = changed(config, {name: attrgetter(name)(config) for name in released})
+    config = with_choices(config, restored)
+    if source is not None:
+        replaced = {name for name, origin in origins.items() if origin in (TYPED, EDITED, SCALED, NO_STORE)}
+        fallbacks = {choice.setting for choice in log.choices if choice.kind == "fallback"}
+        check_preset(config, source, overrides, replaced | fallbacks | released)
+        if is_ray_job() and _ADDRESS not in replaced and given_value(source, (), _ADDRESS) is None:
+            config = without_settings(config, [_ADDRESS])  # The job's cluster replaces the saved one.
+    authorship = Authorship(_request(origins, config), edited.file)
+    return UserChanges(path, log, stored_config(path), config, authorship, words, released, restored)
 
 
-def _stored_names(own: Collection[str], config: RunConfig) -> tuple[str, ...]:
-    """Sort the user's settings. A number of epochs replaces the user's number of steps."""
-    return tuple(sorted(name for name in own if name != "run.num_steps" or config.run.num_epochs is None))
+def _request(origins: Mapping[str, Origin], config: RunConfig) -> dict[str, Origin]:
+    """Return the user's settings. A number of epochs replaces the user's number of steps."""
+    return {name: one for name, one in origins.items() if name != "run.num_steps" or config.run.num_epochs is None}
 
 
-def _inferred_own(path: Path, last: RunConfig) -> frozenset[str]:
-    """Return the user's settings of a run that has no record of them.
-
-    These are the typed ones, and those whose value is neither a default nor a logged choice.
-    """
-    chosen = settings_of(choice.setting for choice in logged_choices(path, last))
-    own = {name for name in all_settings() if attrgetter(name)(last) != default_of(name)} | {EVALUATION_DATA}
-    trained = {source.path for source in last.data.train}
-    if last.evaluation.data and all(one.part == "held_out" and one.path in trained for one in last.evaluation.data):
-        own.remove(EVALUATION_DATA)
-    own = (own | settings_of(names_in(typed_overrides(path)))) - chosen
-    if (layout := read_layout(path)) is not None:
-        own = (own | RESIZABLE) - set(layout.automatic)
-    return frozenset(own)
+def _choices_of_pilot(path: Path, log: SettingsLog, names: Collection[str]) -> list[Choice]:
+    """Return what the pilot has measured for the settings `names` on the run's present data."""
+    rows = [row for row in log.rows if row.author == "pilot" and row.setting in names]
+    return latest_choices(row.choice for row in rows if row.step >= origin_step(path))
 
 
 def reopened(config: RunConfig, names: Collection[str], chosen: Collection[str]) -> RunConfig:

@@ -95,7 +95,7 @@ def test_options_of_plugins_cancel_no_choice(tmp_path):
     voting = run.config.voting
     assert (voting.equivalence.name, voting.equivalence.options) == ("value", {"ignore_case": True})
     assert with_defaults_of_run(load_config(DEFAULTS, words), run.config, run.choices).voting == voting
-    RunDir.create(run.config, "hash", words).close()
+    RunDir.create(run.config, "hash").close()
     assert resolve(DEFAULTS, words, resume=tmp_path / "run").config.voting == voting
 
 
@@ -110,7 +110,7 @@ def test_resume_and_stored_configuration_choose_nothing_anew(tmp_path):
     words = words_for(tmp_path)
     first = check_run(DEFAULTS, words, None)
     stored = changed(first.config, {"learner.learning_rate": 1e-6, "guard.patience_steps": 3})
-    RunDir.create(stored, first.checked.prompts_hash, words).close()
+    RunDir.create(stored, first.checked.prompts_hash).close()
     for source, overrides in ((DEFAULTS, words), (None, [])):
         resumed = check_run(source, overrides, stored.run_path)
         assert resumed.config.model_dump() == stored.model_dump() and not resumed.choices
@@ -310,7 +310,7 @@ def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
     file.write_text("run: {dir: unused}")
     first = check_run(file, words)
     stored = changed(first.config, {"learner.max_update_kl": 0.5, "learner.skip.zero_gradient": False})
-    RunDir.create(stored, first.checked.prompts_hash, words).close()
+    RunDir.create(stored, first.checked.prompts_hash).close()
     for source in (file, DEFAULTS, load_config(file, words)):
         assert resolve(source, resume=stored.run_path).config.model_dump() == stored.model_dump()
     todays = first.config.learner.max_update_kl

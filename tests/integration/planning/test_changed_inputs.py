@@ -22,6 +22,7 @@ from quorum.orchestration.setup.resume import changed_data
 from tests.support.defaults import DEFAULTS
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
+from tests.support.settings_logs import make_earlier
 
 BASE, OTHER = ROOT / "data/demo/base", ROOT / "data/demo/guessing"
 FIRST, SECOND = "a" * 40, "b" * 40
@@ -97,7 +98,7 @@ def test_older_run_may_name_its_commit_and_then_keeps_it():
     snapshot = publish(BASE, FIRST)
     start(DEFAULTS, words_for("acme/adder"))
     (RUN / "inputs.json").unlink()
-    (RUN / "origins.json").unlink()
+    make_earlier(RUN)
     (RUN / "config.yaml").write_text((RUN / "config.yaml").read_text().replace(FIRST, "null"))
     publish(OTHER, SECOND)
     assert f"will keep to {SECOND}" in str(resumed().resume_notes)

@@ -10,13 +10,12 @@ from quorum.cli.plan import plan
 from quorum.cli.train import train
 from quorum.errors import ResourceError
 from quorum.orchestration.planning.layout import num_gpus
-from quorum.orchestration.records.choice_files import append_choices
-from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.machines import gpus_of, inputs_for, use_cluster, use_machine
+from tests.support.settings_logs import create_resolved
 
 SMALL, SEVEN_B, LARGE = "Qwen/Qwen2.5-Math-1.5B", "Qwen/Qwen2.5-Math-7B", "Qwen/Qwen2.5-32B"
 ASYNC = ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"]
@@ -83,8 +82,7 @@ def test_impossible_number_is_refused(on, given, message):
 )
 def test_resume_on_more_gpus_changes_only_an_automatic_layout(on, tmp_path, given, expected):
     first = resolve("srt", [*on(h100s(16)), f"run.dir={tmp_path}/run", *given])
-    RunDir.create(first.config, "hash").close()
-    append_choices(tmp_path / "run", first.choices)
+    create_resolved(first)
     assert num_gpus(resolve(None, ["cluster.num_gpus=16"], resume=tmp_path / "run").config) == expected
 
 

@@ -1,24 +1,24 @@
 """Tests of resuming a run on other GPUs."""
 
-import json
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
-from quorum.configs.choices import Choice, choices_of, with_choices
+from quorum.configs.choices import Choice, choices_of
 from quorum.configs.identity import identity_differences
 from quorum.errors import DataError
 from quorum.orchestration.driver.callbacks import Callbacks
 from quorum.orchestration.driver.training import run_training
 from quorum.orchestration.planning.layout import WIDTH, Layout, num_gpus
-from quorum.orchestration.records.choice_files import append_choices, logged_choices, write_learned_budget
 from quorum.orchestration.records.run_config import stored_config
-from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.records.settings_log import read_log, record_rows, row_of_choice
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.defaults import DEFAULTS
 from tests.support.kinds import others
 from tests.support.machines import gpus_of, inputs_for, use_machine
+from tests.support.settings_logs import make_earlier
 
 MICRO_BATCH = "learner.max_tokens_per_micro_batch"
 H100, L4 = ("NVIDIA H100 80GB HBM3", 81559), ("NVIDIA L4", 23034)
@@ -53,15 +53,10 @@ class Runs:
         return run
 
     def fall_back(self, *choices):
-        RunDir.resume(self.path, with_choices(stored_config(self.path), choices)).close()
-        append_choices(self.path, choices)
+        record_rows(self.path, list(map(row_of_choice, choices)))
 
     def make_older(self):
-        (self.path / "layout.json").unlink()
-        (self.path / "origins.json").unlink(missing_ok=True)
-        file = self.path / "choices.jsonl"
-        rows = map(json.loads, file.read_text().splitlines())
-        file.write_text("".join(json.dumps({k: v for k, v in row.items() if k != "kind"}) + "\n" for row in rows))
+        make_earlier(self.path)
 
 
 @pytest.fixture
@@ -117,11 +112,12 @@ def test_users_numbers_of_workers_ignore_further_gpus(runs):
 
 @pytest.mark.parametrize("is_older", [False, *others(True)])
 def test_fallbacks_survive_other_gpus(runs, is_older):
-    first = runs.start()
+    runs.start()
     split = choices_of({WIDTH: 1, "rollout.num_samplers": 8}, "the run failed with tensor parallelism (x)", "fallback")
     recompute = Choice("learner.gradient_checkpointing", "full", "recomputing every layer saves memory", "fallback")
     runs.fall_back(*split, recompute)
-    write_learned_budget(runs.path, first.learner.max_tokens_per_micro_batch, 1500)
+    halved = Choice("learner.max_tokens_per_micro_batch", 1500, "the learner ran out of memory", "fallback")
+    record_rows(runs.path, [replace(row_of_choice(halved), kind="on_top")])
     if is_older:
         runs.make_older()
     config = runs.resolved(16, "cluster.num_gpus=16").config
@@ -139,16 +135,17 @@ def test_older_run_takes_further_gpus_only_on_request(runs):
 
 
 def test_provisional_limit_is_recognized_with_and_without_its_field(runs):
-    config = runs.start()
+    runs.start()
     for _ in range(2):
-        provisional = [one.setting for one in logged_choices(runs.path, config) if one.kind == "provisional"]
+        provisional = [one.setting for one in read_log(runs.path).choices if one.kind == "provisional"]
         assert provisional == ["rollout.max_completion_tokens"]
-        (runs.path / "layout.json").touch()
         runs.make_older()
 
 
-def test_damaged_choices_are_not_to_be_deleted(runs):
+@pytest.mark.parametrize("name", ["settings.jsonl", "choices.jsonl"])
+def test_damaged_record_is_not_to_be_deleted(runs, name):
     runs.start()
-    (runs.path / "choices.jsonl").write_text('{"setting": "learner.offload"}\n')
+    runs.make_older()
+    (runs.path / name).write_text('{"setting": "learner.offload"}\n')
     with pytest.raises(DataError, match="Restore the file"):
         runs.resolved(8)

@@ -73,10 +73,10 @@ class Project:
         request = resolve_arguments(source, words, resume=resume, **arguments)
         config, path = config_of_run(*request)
         if path is None:
-            RunDir.create(config, CHECKED.prompts_hash, request.overrides).close()
+            RunDir.create(config, CHECKED.prompts_hash).close()
         else:
             self.notes = "\n".join(resume_notes(path, config, CHECKED.prompts_hash))
-            RunDir.resume(path, config, request.overrides).close()
+            RunDir.resume(path, config).close()
         return config
 
     def resume(self, *overrides, run=RUN):

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.integration.run_helpers import ROOT
+from tests.support.settings_logs import make_earlier
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(900)]
 SECRET = "hunter2-of-this-test"
@@ -65,7 +66,7 @@ def test_run_with_a_stored_secret_opens_and_shows_it_nowhere(tmp_path: Path) -> 
     assert not (tmp_path / "run").exists()
 
     quorum("train", "my.yaml", rewards)
-    (tmp_path / "run/origins.json").unlink()
+    make_earlier(tmp_path / "run", rewards)
     stored = {tmp_path / "run/config.yaml", tmp_path / "run/run.json"}
     for file in stored:
         file.write_text(file.read_text().replace("EMPTY", SECRET))
@@ -80,5 +81,5 @@ def test_run_with_a_stored_secret_opens_and_shows_it_nowhere(tmp_path: Path) -> 
     quorum(*again, "voting.rewards.1.options.api_key=null")
 
     holders = {file for file in tmp_path.rglob("*") if file.is_file() and SECRET.encode() in file.read_bytes()}
-    assert holders == stored | {tmp_path / "received"}
+    assert holders == {tmp_path / "run/config.yaml", tmp_path / "received"}
     assert "<hidden secret>" in (tmp_path / "tracked").read_text()

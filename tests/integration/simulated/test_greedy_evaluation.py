@@ -13,6 +13,7 @@ from quorum.configs.load import load_config
 from quorum.orchestration.records.jsonl import is_evaluation, read_rows
 from quorum.types import Role
 from tests.simulation.settings import SMALL, node_of, overrides_for
+from tests.support.settings_logs import make_earlier
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
@@ -61,6 +62,7 @@ def test_greedy_pass_is_scored_and_changes_nothing_else(tmp_path: Path) -> None:
 
 def test_run_that_began_without_greedy_passes_resumes_and_reports_no_baseline(tmp_path: Path) -> None:
     run(tmp_path, "evaluation.temperature=1", "evaluation.greedy=never", "guard.on_alarm=[]", "report.audit=true")
+    make_earlier(tmp_path / "run")
     config = tmp_path / "run/config.yaml"
     assert "  greedy: never\n" in config.read_text()
     config.write_text(config.read_text().replace("  greedy: never\n", ""))  # Earlier releases had no such setting.

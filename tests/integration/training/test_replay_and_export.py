@@ -15,6 +15,7 @@ from quorum.errors import ConfigError, DataError
 from quorum.orchestration.driver.export_model import export
 from tests.support.integration.exact_runs import environment
 from tests.support.integration.run_helpers import quorum
+from tests.support.settings_logs import make_earlier
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 
@@ -47,6 +48,7 @@ def test_invalid_export_fails_immediately(undisturbed: Path, tmp_path: Path) -> 
 def test_exported_checkpoint_equals_the_final_model(undisturbed: Path, tmp_path: Path) -> None:
     """The copy of the run claims a GPU cluster that has ended, so one local rank converts and exports it."""
     run = shutil.copytree(undisturbed, tmp_path / "ended")
+    make_earlier(run)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         settings = yaml.safe_load((run / "config.yaml").read_text())

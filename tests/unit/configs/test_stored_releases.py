@@ -20,13 +20,16 @@ from quorum.configs.identity import is_path_setting
 from quorum.configs.load import follows_other_rules, load_config, plugin_fields
 from quorum.configs.schema import RunConfig
 from quorum.configs.trust import EVERYTHING, TRUSTED
-from quorum.migration import REMOVED_SETTINGS, RULES, migrated_config
+from quorum.migration import REMOVED_SETTINGS, RULES, corrected_settings, with_added_settings
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.group_table import tally_at
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.settings_log import read_log
+from quorum.orchestration.records.stretches import read_stretches
+from quorum.orchestration.setup.resume.user_changes import find_changes
 from quorum.types import Role
 from quorum.utils.trees import flattened
 from tests.support.stored_run import extract
@@ -82,7 +85,7 @@ def test_no_setting_comes_from_a_default_of_today(run: Stored) -> None:
 
 
 def test_plugins_keep_their_options(run: Stored) -> None:
-    """A changed default of an option fails here until `migrated_config` stores the earlier value."""
+    """A changed default of an option fails here until `corrected_settings` stores the earlier value."""
     plugins = dict(plugin_fields(stored_config(run.path)))
     for name, expected in run.options.items():
         entry = registries()[re.sub(r"\.\d+$", "", name)][plugins[name].name]
@@ -92,15 +95,18 @@ def test_plugins_keep_their_options(run: Stored) -> None:
 
 
 def test_resume_with_a_changed_preset_keeps_every_setting(run: Stored) -> None:
-    assert values_of(stored_config(run.path, source="replication"), run.settings) == run.settings
+    assert values_of(find_changes(run.path, "replication", []).config, run.settings) == run.settings
 
 
 def test_resume_stores_a_configuration_that_needs_no_migration(run: Stored) -> None:
     assert follows_other_rules(run.path) == (read_info(run.path).readers != RULES)
     config = stored_config(run.path)
+    log, stretches = read_log(run.path), read_stretches(run.path)
+    assert not find_changes(run.path, None, []).words
     RunDir.resume(run.path, config).close()
+    assert read_log(run.path).rows[: len(log.rows)] == log.rows and read_stretches(run.path) == stretches
     written = yaml.safe_load((run.path / "config.yaml").read_text())
-    assert comparable(migrated_config(written, {"readers": RULES})) == comparable(written)
+    assert comparable(with_added_settings(corrected_settings(written, {"readers": RULES}))) == comparable(written)
     assert stored_config(run.path) == config
 
 

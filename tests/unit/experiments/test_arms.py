@@ -14,8 +14,9 @@ from quorum.experiments.figures import FIGURES
 from quorum.experiments.runner import ArmRun, arm_runs, run_all, run_on_cluster, submit
 from quorum.orchestration.jobs import client
 from quorum.orchestration.jobs.client import Jobs
-from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.resume.user_changes import find_changes
+from tests.support.settings_logs import create_run
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 
 ONLINE, OFFLINE = ("srt", "gold", "random"), ("sft", "dpo", "scpo")
@@ -94,14 +95,14 @@ def test_run_started_concurrently_by_another_process_is_reported_as_in_use(tmp_p
 
 def test_new_overrides_replace_those_of_the_job_that_started_a_run(tmp_path: Path, monkeypatch) -> None:
     submitted = runs_in(tmp_path, "cluster.address=auto", "cluster.cpus_per_rank=3", seeds=1)[0]
-    RunDir.create(submitted.config, "hash", submitted.overrides).close()
+    create_run(submitted.config, [])
     resumed = []
 
-    def train(config, overrides, resume):
-        resumed.append(stored_config(resume, overrides, source=config).cluster)
+    def train(config, resume):
+        resumed.append(find_changes(resume, config, []).config.cluster)
 
     monkeypatch.setattr("quorum.experiments.runner.train", train)
-    run_all(runs_in(tmp_path, "cluster.address=local", seeds=1)[:1], lambda text: None)
+    run_all(runs_in(tmp_path, "cluster.address=local", "cluster.cpus_per_rank=3", seeds=1)[:1], lambda text: None)
     assert [(cluster.address, cluster.cpus_per_rank) for cluster in resumed] == [("local", 3)]
 
 

@@ -83,7 +83,7 @@ def test_run_is_not_reused_if_its_parent_was_removed_or_exchanged(load):
 def test_failed_stage_blocks_only_the_stages_after_it(load, monkeypatch):
     started = []
 
-    def train(config, overrides, resume):
+    def train(config, resume):
         started.append(config.run_path.parent.name)
         raise StageError("The learner failed.")
 
@@ -97,7 +97,7 @@ def test_time_estimate_does_not_count_failed_or_blocked_runs_as_finished_work(lo
     runs = {run.arm: run for run in load(last={})[1]}
     shares = {}
 
-    def train(config, overrides, resume):
+    def train(config, resume):
         arm, task = config.run_path.parent.name, open_tasks()[-1]
         shares[arm] = (task.share, task.current_share)
         if arm == "easy":
@@ -139,7 +139,7 @@ def test_published_stage_trains_again_without_evaluation(load, monkeypatch):
     runs = without_published_evaluations(load()[1], {("easy", 0), ("other", 0)})
     is_evaluated = {}
 
-    def train(config, overrides, resume):
+    def train(config, resume):
         run = next(run for run in runs if run.path == config.run_path)
         is_evaluated[run.arm] = bool(config.evaluation.data)
         finish(replace(run, config=config))

@@ -35,7 +35,7 @@ class Trainer:
     def __init__(self):
         self.made, self.failures = [], {}
 
-    def __call__(self, config, overrides, resume):
+    def __call__(self, config, resume):
         arm = config.run_path.parent.name
         if arm in self.failures:
             raise self.failures.pop(arm)

@@ -43,7 +43,7 @@ def configure(overrides=None, **arguments):
 def start(**arguments):
     request = resolve_arguments("demo", {"run.dir": "runs/a"}, resume=True, **arguments)
     config, _ = config_of_run(*request)
-    RunDir.create(config, "hash", request.overrides).close()
+    RunDir.create(config, "hash").close()
     return config
 
 

@@ -95,7 +95,7 @@ def start_run(model, *overrides):
     words = with_options(
         None, ["run.dir=a", "cluster.device=cpu", *overrides], model=model, data="p.jsonl", is_resumed=False
     )
-    RunDir.create(config_of_run(None, words, None)[0], "hash", words).close()
+    RunDir.create(config_of_run(None, words, None)[0], "hash").close()
 
 
 def test_held_out_part_follows_a_moved_file(model):

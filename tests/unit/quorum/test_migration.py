@@ -68,12 +68,17 @@ def test_migration_is_pure_and_idempotent(migrate, stored, expected) -> None:
 )
 def test_only_plugins_of_release_five_get_the_stop_string(readers: int, plugins: list[str], expected: bool) -> None:
     stored = {"run": {"plugins": plugins}, "voting": {"keep_stop_string": False}}
-    assert migration.migrated_config(stored, {"readers": readers})["voting"]["keep_stop_string"] == expected
+    assert (
+        migration.with_added_settings(migration.corrected_settings(stored, {"readers": readers}))["voting"][
+            "keep_stop_string"
+        ]
+        == expected
+    )
 
 
 def test_stored_values_stay_even_if_they_are_null_or_malformed() -> None:
     stored = {"learner": {"dither": True, "skip": None}, "data": {"train": [{"part": "train"}, 7]}, "run": 3}
-    config = migration.migrated_config(stored, {})
+    config = migration.with_added_settings(migration.corrected_settings(stored, {}))
     assert (config["learner"]["dither"], config["learner"]["skip"], config["run"]) == (True, None, 3)
     assert (config["data"]["train"][0]["part"], config["data"]["train"][1]) == ("train", 7)
     assert "data" not in config["evaluation"]

@@ -5,15 +5,14 @@ import socket
 import pytest
 
 from quorum.cli.train import _job_overrides
-from quorum.configs.load import load_config
 from quorum.offline.evaluate_model import config_for
 from quorum.offline.replay import replay_config
 from quorum.orchestration.cluster import resources
 from quorum.orchestration.driver import export_model
-from quorum.orchestration.records.run_dir import RunDir
 from quorum.utils.ray_job import JOB_CONFIG
 from tests.support.kinds import others
 from tests.support.resolving import config_of_run
+from tests.support.settings_logs import create_run
 
 
 @pytest.fixture
@@ -33,7 +32,7 @@ def address(head, monkeypatch):
 
 def start(folder, address, *overrides):
     words = [f"run.dir={folder / 'run'}", f"cluster.address={address}", *overrides]
-    RunDir.create(load_config("demo", words), "hash", words).close()
+    create_run("demo", words)
     return folder / "run"
 
 

@@ -13,10 +13,11 @@ from quorum.orchestration.records.evaluation_identity import hash_of_prompts, re
 from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.selection_record import read_selection, write_selection
-from quorum.orchestration.records.stretches import Stretch, record_stretch
+from quorum.orchestration.records.stretches import Stretch
 from quorum.types import Role
 from tests.support.builders import make_prompt
 from tests.support.run_builder import audit, close_step, make_run
+from tests.support.settings_logs import log_stretch
 
 PROMPTS = [make_prompt()]
 HELD_OUT = hash_of_prompts(PROMPTS)
@@ -82,7 +83,7 @@ def test_only_scores_of_the_same_prompts_with_other_answers_are_discarded(run, a
 
 def test_labels_of_trained_steps_are_scored_again_under_other_rules(run):
     config, stored = with_answers(run, ["7", None]), read_rows(run / "audit/labels.jsonl")
-    record_stretch(run, 1, Stretch(incarnation=1, step=2, earlier_rules=8))
+    log_stretch(run, Stretch(incarnation=1, step=2, earlier_rules=8))
     for _ in range(2):
         discard_stale_scores(run, config, HELD_OUT)
         audit(run, config)

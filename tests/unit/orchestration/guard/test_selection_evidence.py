@@ -5,11 +5,11 @@ import pytest
 from quorum.configs.choices import Choice
 from quorum.orchestration.guard.selection import Candidates
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
-from quorum.orchestration.records.choice_files import append_choices
 from quorum.orchestration.records.export_evidence import is_verified
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.orchestration.records.stretches import Stretch, record_stretch
+from quorum.orchestration.records.stretches import Stretch
 from tests.support.run_builder import evaluate, make_run, other_training_file
+from tests.support.settings_logs import log_choices, log_stretch
 
 
 def evaluated(config, step, letter, health, attempt=0):
@@ -38,7 +38,7 @@ def test_two_answers_rank_models_only_if_the_user_has_chosen_their_metric(tmp_pa
     evaluated(config, 0, "w", 0.3)
     evaluated(config, 4, "w", 0.7)
     assert Candidates.of_run(config.run_path, config).select([4]).step == 0
-    append_choices(config.run_path, [Choice("checkpoint.best_metric", "eval/average_accuracy", "a test")])
+    log_choices(config.run_path, [Choice("checkpoint.best_metric", "eval/average_accuracy", "a test")])
     assert Candidates.of_run(config.run_path, config).select([4]) is None
 
 
@@ -52,7 +52,7 @@ def test_earlier_scores_select_until_all_evaluations_are_graded_again(tmp_path):
 
     evaluated(config, 0, "R", 0.9)
     evaluated(config, 4, "w", 0.1)
-    record_stretch(path, 1, Stretch(incarnation=1, step=4, changes={"voting.extractor": ("boxed", "last_number")}))
+    log_stretch(path, Stretch(incarnation=1, step=4, changes={"voting.extractor": ("boxed", "last_number")}))
     assert outcome() == ([1, 0], 0)
     evaluated(config, 0, "w", 0.1, attempt=1)
     assert outcome() == ([1, 0], 0)

@@ -15,6 +15,7 @@ from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.utils.ray_job import JOB_CONFIG, is_ray_job, without_job_config
 from tests.support.resolving import config_of_run
+from tests.support.settings_logs import create_run
 
 
 @pytest.fixture
@@ -53,7 +54,7 @@ def test_resumed_run_moves_to_the_job_cluster_unless_the_address_was_set(
 ) -> None:
     run = tmp_path / "run"
     words = [f"run.dir={run}", *first]
-    RunDir.create(load_config("demo", words), "hash", words).close()
+    create_run("demo", words)
     overrides = _job_overrides(str(run), has_config=config is not None)
     assert config_of_run(config, overrides, run)[0].cluster.address == address
 

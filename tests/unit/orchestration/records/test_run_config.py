@@ -13,6 +13,8 @@ from quorum.configs.yaml_text import read_yaml
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir, read_info
+from quorum.orchestration.setup.resume.user_changes import find_changes
+from tests.support.settings_logs import create_run, make_earlier
 
 RUN, FILE = Path("run"), Path("mine.yaml")
 PRESET = """
@@ -39,7 +41,11 @@ def preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def start(*overrides: str) -> None:
-    RunDir.create(load_config(FILE, overrides), "hash", overrides).close()
+    create_run(FILE, overrides)
+
+
+def with_file(*overrides: str):
+    return find_changes(RUN, FILE, overrides).config
 
 
 def edit(file: Path, *overrides: str) -> None:
@@ -50,10 +56,10 @@ def edit(file: Path, *overrides: str) -> None:
 
 
 def test_changed_preset_changes_nothing_and_is_reported(preset: Path, caplog: pytest.LogCaptureFixture) -> None:
-    start("data.train.0.seed=3")
-    assert stored_config(RUN, source=FILE) == stored_config(RUN) and not caplog.text
+    start("run.seed=3")
+    assert with_file() == stored_config(RUN) and not caplog.text
     edit(preset, "learner={}", "rollout.temperature=1.0", "data.train.0.size=8", "voting.extractor=choice")
-    assert stored_config(RUN, source=FILE) == stored_config(RUN)
+    assert with_file() == stored_config(RUN)
     assert "keeps its saved values for data.train.0.size, rollout.temperature, voting.extractor.name," in caplog.text
 
 
@@ -62,7 +68,7 @@ def test_preset_for_another_model_or_other_data_is_refused(preset: Path, name: s
     start()
     edit(preset, f"{name}=models/other.jsonl")
     with pytest.raises(ConfigError, match=f"different values for {name}, .* omit mine.yaml"):
-        stored_config(RUN, source=FILE)
+        with_file()
 
 
 @pytest.mark.parametrize("is_typed", [False, True])
@@ -73,14 +79,15 @@ def test_lists_and_plugins_of_the_user_keep_the_fields_that_they_omit(is_typed: 
     edit(FILE, *([] if is_typed else own))
     start(*(own if is_typed else []))
     others = ["data.train.0.part=train", "voting.equivalence.options.ignore_case=true", "learner.kl.horizon=5"]
+    make_earlier(RUN)
     edit(RUN / "config.yaml", *others, "voting.rewards.0.weight=2.0")
     trust.agree(trust.needs(stored_config(RUN)))
-    assert stored_config(RUN, source=FILE) == stored_config(RUN, own, source=FILE) == stored_config(RUN)
+    assert with_file() == with_file(*own) == stored_config(RUN)
 
 
 def test_replaced_data_set_and_plugin_take_nothing_from_the_run() -> None:
     start("evaluation.data=[{path: a.jsonl, size: 5}]", "voting.extractor={name: choice, options: {letters: AB}}")
-    config = stored_config(RUN, ["evaluation.data=[{path: b.jsonl}]", "voting.extractor=boxed"], source=FILE)
+    config = with_file("evaluation.data=[{path: b.jsonl}]", "voting.extractor=boxed")
     assert (config.evaluation.data[0].size, config.voting.extractor.options) == (None, {})
 
 
@@ -89,19 +96,20 @@ def test_own_files_and_overrides_change_settings_in_this_order(preset: Path) -> 
     Path("team.yaml").write_text("extends: presets/built_in.yaml\nlearner: {learning_rate: 2e-5}\n")
     edit(FILE, "extends=team.yaml", "run.num_steps=20")
     expected = changed(stored_config(RUN), {"run.num_steps": 20, "learner.learning_rate": 2e-5})
-    assert stored_config(RUN, source=FILE) == expected
+    assert with_file() == expected
     typed = ["learner.learning_rate=3e-5", "rollout.temperature=0.9"]
-    RunDir.resume(RUN, stored_config(RUN, typed, source=FILE), typed).close()
-    again = stored_config(RUN, source=FILE)
+    changes = find_changes(RUN, FILE, typed)
+    RunDir.resume(RUN, changes.config, authorship=changes.authorship).close()
+    again = with_file()
     assert (again.learner.learning_rate, again.rollout.temperature) == (3e-5, 0.9)
-    assert stored_config(RUN, ["learner.learning_rate=4e-5"], source=FILE).learner.learning_rate == 4e-5
+    assert with_file("learner.learning_rate=4e-5").learner.learning_rate == 4e-5
 
 
 def test_invalid_setting_in_the_file_is_refused() -> None:
     start()
     edit(FILE, "data.train=[7]", "voting.rule={options: 3}", "learner.rate=1")
     with pytest.raises(ConfigError, match=r"(?s)data\.train\.0.*voting\.rule.*learner\.rate"):
-        stored_config(RUN, source=FILE)
+        with_file()
 
 
 def test_removed_names_are_migrated_in_the_file_and_the_overrides() -> None:
@@ -109,32 +117,31 @@ def test_removed_names_are_migrated_in_the_file_and_the_overrides() -> None:
     assert not follows_other_rules(RUN)
     removed = ["rollout.speculate=true", "voting.extractor.name=chain_1", "voting.ineligible=abstain"]
     removed += ["data.train=[{path: train.jsonl, extractor: boxed_1}]", "learner.learning_rate=1e-6"]
+    make_earlier(RUN, *removed)
     edit(RUN / "config.yaml", *removed)
-    edit(RUN / "run.json", f"overrides={json.dumps(removed)}")
+    edit(RUN / "run.json", "readers=7")
     assert follows_other_rules(RUN)
     Path("next.yaml").write_text("extends: run/config.yaml\n")
-    for config in (stored_config(RUN), stored_config(RUN, source=FILE), load_config("next.yaml")):
+    for config in (stored_config(RUN), with_file(), load_config("next.yaml")):
         names = config.voting.extractor.name, config.data.train[0].extractor
         assert names == ("chain", "boxed")
     RunDir.resume(RUN, stored_config(RUN)).close()
     assert not follows_other_rules(RUN)
-    assert json.loads((RUN / "run.json").read_text())["overrides"] == [
-        "voting.extractor.name=chain",
-        "data.train=[{path: train.jsonl, extractor: boxed}]",
-        "learner.learning_rate=1e-6",
-    ]
+    assert stored_config(RUN).voting.extractor.name == "chain"
 
 
 def test_plugins_of_release_five_keep_the_stop_string_after_a_resume() -> None:
     start("run.plugins=[json]")
+    make_earlier(RUN)
     edit(RUN / "run.json", "readers=5")
-    RunDir.resume(RUN, stored_config(RUN, source=FILE)).close()
+    RunDir.resume(RUN, with_file()).close()
     edit(RUN / "run.json", "readers=9")
-    assert read_info(RUN).readers == 9 and stored_config(RUN, source=FILE).voting.keep_stop_string
+    assert read_info(RUN).readers == 9 and with_file().voting.keep_stop_string
 
 
 def test_only_the_file_of_a_run_is_migrated() -> None:
     start()
+    make_earlier(RUN)
     settings = yaml.safe_load((RUN / "config.yaml").read_text())
     del settings["learner"]["skip"]
     (RUN / "config.yaml").write_text(yaml.safe_dump(settings))
@@ -145,5 +152,5 @@ def test_only_the_file_of_a_run_is_migrated() -> None:
 
 
 def test_directory_without_a_configuration_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="has no config.yaml"):
+    with pytest.raises(DataError, match="has no settings.jsonl"):
         stored_config(tmp_path)

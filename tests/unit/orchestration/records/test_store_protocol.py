@@ -93,7 +93,7 @@ class Driver:
         config, path = resumed_config(None, overrides, source)
         check_copy_to(config, new_run=False)
         check_takeover(config, [*overrides, *([f"run.copy_to={source}"] if isinstance(source, str) else [])])
-        return cls(RunDir.resume(path, config, overrides), config)
+        return cls(RunDir.resume(path, config), config)
 
     @property
     def url(self):

@@ -9,20 +9,18 @@ import pytest
 import yaml
 
 from quorum.configs.choices import Choice
-from quorum.configs.load import load_config
 from quorum.errors import ConfigError
 from quorum.orchestration.driver.evaluation import record_setup
 from quorum.orchestration.driver.groups.label_schedule import LabelSchedule
 from quorum.orchestration.driver.restore import _label_schedule
 from quorum.orchestration.guard.guard import rows_of_run
-from quorum.orchestration.records.choice_files import append_choices
 from quorum.orchestration.records.evaluation_identity import incomparable_attempts
 from quorum.orchestration.records.group_log import GroupLogWriter, StoredRewards
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.jsonl import append_rows
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir, read_info
-from quorum.orchestration.records.stretches import Stretch, config_of_attempt, read_stretches, record_stretch
+from quorum.orchestration.records.stretches import Stretch, config_of_attempt, read_stretches
 from quorum.orchestration.setup.resume.config import resumed_config
 from quorum.orchestration.setup.resume.steering import new_stretch
 from quorum.orchestration.setup.resume.stretch_text import describe_stretch, stretches_in_force
@@ -30,18 +28,19 @@ from quorum.orchestration.setup.reward_text import describe_run
 from quorum.types import Role, TermValues
 from tests.support import builders
 from tests.support.checkpoints import checkpoints, save, state
+from tests.support.settings_logs import create_run, log_choices, log_stretch, make_earlier
 
 
 def start(path: Path, *overrides: str) -> None:
     """Create a run with a checkpoint after 4 steps."""
-    RunDir.create(load_config("demo", [f"run.dir={path}", *overrides]), "hash", overrides).close()
+    create_run("demo", [f"run.dir={path}", *overrides])
     save(checkpoints(path), 4)
 
 
 def resume(path: Path, *overrides: str) -> Stretch | None:
     config, _ = resumed_config(None, overrides, path)
     stretch = new_stretch(path, config, "hash")
-    RunDir.resume(path, config, overrides, stretch).close()
+    RunDir.resume(path, config, stretch).close()
     return stretch
 
 
@@ -104,6 +103,16 @@ def test_resume_that_is_killed_before_it_begins_loses_no_change(tmp_path):
     )
 
 
+def test_resume_that_undoes_a_killed_one_begins_no_stretch(tmp_path):
+    start(tmp_path)
+    info = (tmp_path / "run.json").read_text()
+    resume(tmp_path, "learner.learning_rate=0.5")
+    (tmp_path / "run.json").write_text(info)
+    first = config_of_attempt(tmp_path, stored_config(tmp_path), 0).learner.learning_rate
+    resume(tmp_path, f"learner.learning_rate={first}")
+    assert read_stretches(tmp_path) == []
+
+
 def test_edit_of_the_stored_file_begins_a_stretch(tmp_path):
     start(tmp_path)
     file = tmp_path / "config.yaml"
@@ -117,7 +126,8 @@ def test_edit_of_the_stored_file_begins_a_stretch(tmp_path):
 def test_unrecorded_file_replaces_the_pilots_limit_but_not_a_typed_value(tmp_path, caplog):
     run, file = tmp_path / "run", tmp_path / "my.yaml"
     start(run, "rollout.max_completion_tokens=16", "rollout.temperature=0.5")
-    append_choices(run, [Choice("rollout.max_completion_tokens", 16, "the pilot has measured it")])
+    log_choices(run, [Choice("rollout.max_completion_tokens", 16, "the pilot has measured it")])
+    make_earlier(run, "rollout.max_completion_tokens=16", "rollout.temperature=0.5")
     file.write_text("extends: demo\nrollout: {max_completion_tokens: 20, temperature: 0.9}")
     rollout = resumed_config(file, [], run)[0].rollout
     assert (rollout.max_completion_tokens, rollout.temperature) == (20, 0.5)
@@ -216,7 +226,7 @@ def test_log_reuses_only_what_the_stretch_would_produce(tmp_path, name, num_reus
         log.append_all(step, group)
         log.append_tallies([(group.key, tallies[step])], step)
     log.close()
-    record_stretch(tmp_path, 1, Stretch(incarnation=1, step=4, changes={name: (1, 2)}))
+    log_stretch(tmp_path, Stretch(incarnation=1, step=4, changes={name: (1, 2)}))
 
     log = GroupLogWriter(str(tmp_path), 1)
     keys = log.recover(0, Role.TRAIN, 4)
@@ -232,7 +242,7 @@ def test_upgrade_alone_keeps_the_training_groups_of_later_steps(tmp_path, has_ot
     log = GroupLogWriter(str(tmp_path), 0)
     log.append_all(5, builders.make_group([[1, 2], [3]], group_id=5))
     log.close()
-    record_stretch(tmp_path, 1, Stretch(incarnation=1, step=4, earlier_rules=9, has_other_prompts=has_other_prompts))
+    log_stretch(tmp_path, Stretch(incarnation=1, step=4, earlier_rules=9, has_other_prompts=has_other_prompts))
     assert len(GroupLogWriter(str(tmp_path), 1).recover(0, Role.TRAIN, 4)) == num_reused
 
 
@@ -241,6 +251,6 @@ def test_rows_after_the_checkpoint_are_superseded_even_if_never_repeated(tmp_pat
     rows = [{"step": step, **place, "vote/agreement_mean": 0.5} for step in (3, 4)]
     rows += [{"step": step, **place, "eval/agreement_mean": 0.5} for step in (4, 5)]
     append_rows(tmp_path / "metrics.jsonl", rows)
-    record_stretch(tmp_path, 1, Stretch(incarnation=1, step=4, changes={"learner.learning_rate": (1, 2)}))
+    log_stretch(tmp_path, Stretch(incarnation=1, step=4, changes={"learner.learning_rate": (1, 2)}))
     for branch in (None, 0):
         assert rows_of_run(tmp_path, branch) == [(3, {"vote/agreement_mean": 0.5}), (4, {"eval/agreement_mean": 0.5})]

@@ -8,14 +8,13 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import doubling_steps
 from quorum.errors import ConfigError
 from quorum.offline.label_model import write_labels
-from quorum.orchestration.records.choice_files import append_choices
-from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.choosers.evaluation_schedule import DECODE_COST, TRAINING_COST
 from quorum.orchestration.setup.choosers.selection import DETECTORS, NEUTRAL_DETECTORS
 from quorum.orchestration.setup.evaluation_passes import needs_greedy_pass
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.integration.run_helpers import ROOT
+from tests.support.settings_logs import create_resolved
 
 MODEL = ROOT / "data/demo/base"
 REWARDS = """
@@ -143,8 +142,7 @@ def test_stored_signs_yield_when_ground_truth_replaces_the_vote(tmp_path, is_res
     machine = Machine("cpu", has_bfloat16=False)
     data = write_prompts(tmp_path / "p.jsonl", range(300))
     run = resolve(None, [f"run.dir={tmp_path}/a", f"model.path={MODEL}", f"data.train.0.path={data}"], machine)
-    RunDir.create(run.config).close()
-    append_choices(tmp_path / "a", run.choices)
+    create_resolved(run)
 
     def changed_run(*words):
         if is_resumed:

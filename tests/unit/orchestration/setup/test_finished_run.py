@@ -26,7 +26,7 @@ def words(tmp_path):
     given = [f"run.dir={path}", "run.num_steps=1", f"data.train=[{{path: {data}}}]", "evaluation.data=[]"]
     config = config_of_run("demo", given, None)[0]
     prompts, _ = load_training_prompts(config, load_tokenizer(config.model))
-    with RunDir.create(config, prompts.content_hash(), given).recording_end():
+    with RunDir.create(config, prompts.content_hash()).recording_end():
         close_step(path, make_run(tmp_path / "other"), 0, {0: ["7", "7", "9"]}, Role.TRAIN)
     return given
 
@@ -44,7 +44,7 @@ def test_run_with_more_steps_to_train_is_not_finished(words, tmp_path):
 
 def test_changed_run_that_reached_its_time_limit_is_told_to_raise_it(words, tmp_path):
     path, longer = tmp_path / "run", ["run.num_steps=9", "run.max_hours=1"]
-    run_dir = RunDir.resume(path, stored_config(path, longer), longer)
+    run_dir = RunDir.resume(path, stored_config(path, longer))
     with run_dir.recording_end():
         run_dir.record_time_limit(1)
     assert finished_config(None, [], path) is not None

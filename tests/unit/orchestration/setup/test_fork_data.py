@@ -8,7 +8,8 @@ from quorum.configs.schema import DataSource
 from quorum.configs.sections import changed
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
-from quorum.orchestration.records.origins import Origins
+from quorum.orchestration.records.setting_rows import TYPED, SettingsLog
+from quorum.orchestration.records.settings_log import Authorship
 from quorum.orchestration.records.trained_questions import stored_questions
 from quorum.orchestration.setup.resume.fork_data import _as_in_new_run, _ids_of_questions
 from quorum.orchestration.setup.resume.user_changes import EVALUATION_DATA, UserChanges
@@ -38,5 +39,5 @@ def test_only_the_evaluation_sources_that_quorum_added_are_removed(tmp_path, par
     given = [{"path": "set", "split": "test"}, {"path": "tiny.jsonl"}]
     last = run_config(tmp_path, data={"train": [trained]}, evaluation={"data": [*given, trained | {"part": added}]})
     config = changed(last, {"data.train": (DataSource(path="other.jsonl"),)})
-    changes = UserChanges(tmp_path, last, frozenset(), config, Origins((EVALUATION_DATA,)), ())
+    changes = UserChanges(tmp_path, SettingsLog(), last, config, Authorship({EVALUATION_DATA: TYPED}))
     assert _as_in_new_run(changes).evaluation.data == last.evaluation.data[:2]

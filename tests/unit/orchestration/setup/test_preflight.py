@@ -221,9 +221,9 @@ def test_resume_with_the_same_command_keeps_earlier_overrides(tmp_path: Path) ->
     file = tmp_path / "mine.yaml"
     file.write_text("model: {path: m}\ndata: {train: [{path: p}]}\nrun: {num_steps: 100}\n")
     words = [f"run.dir={tmp_path / 'run'}", "run.num_steps=3", "learner.learning_rate=3e-6"]
-    RunDir.create(config_of_run(file, words, None)[0], "hash", words).close()
+    RunDir.create(config_of_run(file, words, None)[0], "hash").close()
     assert config_of_run(file, [], tmp_path / "run")[0].run.num_steps == 3
     resumed, path = config_of_run(file, ["run.num_steps=5"], tmp_path / "run")
     assert (resumed.run.num_steps, resumed.learner.learning_rate, path) == (5, 3e-6, tmp_path / "run")
-    RunDir.resume(tmp_path / "run", resumed, ["run.num_steps=5"]).close()
+    RunDir.resume(tmp_path / "run", resumed).close()
     assert config_of_run(file, [], tmp_path / "run")[0].run.num_steps == 5

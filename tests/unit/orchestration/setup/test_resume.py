@@ -17,6 +17,7 @@ from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.preflight import Preflight
 from quorum.orchestration.setup.resume.config import resume_notes
 from tests.support.resolving import config_of_run
+from tests.support.settings_logs import make_earlier
 
 CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
 
@@ -35,9 +36,9 @@ def start(folder: Path, readers: int, *overrides: str) -> tuple[Path, Path]:
         "evaluation: {data: [{path: e}], every_steps: 5}\n"
     )
     RunDir.create(config_of_run(file, overrides, None)[0], CHECKED.prompts_hash).close()
+    make_earlier(run)
     info = json.loads((run / "run.json").read_text()) | {"readers": readers}
     del info["overrides"]
-    (run / "origins.json").unlink()
     (run / "run.json").write_text(json.dumps(info))
     if readers < 5:
         saved = yaml.safe_load((run / "config.yaml").read_text())
@@ -56,7 +57,7 @@ def changes(run: Path, file: Path, *overrides: str) -> list[str]:
 def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, readers: int) -> None:
     first = ["checkpoint.keep_best=2", "guard.on_alarm=[rollback]", "report.sinks=[wandb]", "voting.extractor=boxed"]
     file, run = start(tmp_path, readers, *first, "learner.kl.coefficient=0.1")
-    for _ in range(2):  # The first resume adds an empty list of overrides to run.json.
+    for _ in range(2):  # The first resume stores the log.
         resumed, _ = config_of_run(file, [], run)
         assert resumed == stored_config(run) and resumed.checkpoint.keep_best == 2 and changes(run, file) == []
         RunDir.resume(run, resumed).close()

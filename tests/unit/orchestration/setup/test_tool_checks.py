@@ -91,7 +91,7 @@ def test_only_timeout_concurrency_and_folder_may_change_on_resume():
 
 def test_tools_of_a_stored_run_are_imported_only_after_approval(monkeypatch):
     config = configured("rollout.tools=[own.py:now]")
-    RunDir.create(config, "hash", []).close()
+    RunDir.create(config, "hash").close()
     trust.consent_file().unlink()
     monkeypatch.setenv(trust.TRUSTED, "")
     with pytest.raises(ConfigError, match=r"lets the model call .*quorum trust"):

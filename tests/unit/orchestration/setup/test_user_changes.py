@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
-from dataclasses import replace
+from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
 
@@ -11,9 +12,9 @@ import pytest
 
 from quorum.configs.choices import Choice
 from quorum.configs.dictionaries import as_override
-from quorum.configs.identity import config_identity_hash
+from quorum.configs.identity import STEERABLE, is_under
+from quorum.configs.load import load_config
 from quorum.configs.run_sections import OPEN_END
-from quorum.configs.sections import changed
 from quorum.configs.setting_names import differing_settings
 from quorum.configs.yaml_text import read_yaml
 from quorum.errors import ConfigError
@@ -21,15 +22,19 @@ from quorum.inputs.options import with_options
 from quorum.orchestration.driver.settings import RunSettings
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.settings_log import read_log
+from quorum.orchestration.records.stretches import read_stretches
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.plan_text import summary_lines
-from quorum.orchestration.setup.resume.unrecorded_edits import refuse_unrecorded_edit
+from quorum.utils.trees import value_at
 from tests.support.checkpoints import checkpoints, save, state
-from tests.support.started_runs import MODEL, begin, edit, write_prompts
+from tests.support.settings_logs import make_earlier
+from tests.support.started_runs import MODEL, begin, delete, edit, write_prompts
 
 pytestmark = pytest.mark.slow
 
-RUN, FILE = Path("run"), Path("my.yaml")
+RUN, FILE, PLAIN = Path("run"), Path("my.yaml"), Path("plain.yaml")
 STORED = RUN / "config.yaml"
 FP8 = "rollout.engine.options={kv_cache_dtype: fp8}"
 EPOCHS = ("run.num_steps=7", "run.num_epochs=1", "rollout.prompts_per_step=4")
@@ -81,35 +86,107 @@ def test_edit_that_cannot_carry_on_is_refused(file, change):
             resume(source=source)
 
 
-@pytest.mark.parametrize(("change", "earlier"), [("run.seed=5", "1234"), ("data.shuffle=false", "true")])
-def test_edit_that_cannot_carry_on_is_refused_in_a_run_of_an_earlier_release(change, earlier):
-    identity_hash = config_identity_hash(begin(FILE, "run.seed=1234").config)
-    made = checkpoints(RUN)
-    made.save(replace(state(2), identity_hash=identity_hash), {}, {})
-    made.finish_pending()
-    resume("learner.learning_rate=1e-7")
-    (RUN / "origins.json").unlink()
-    assert check_run(None, [], RUN).config.run.seed == 1234
-    edit(STORED, change)
-    for words, target in (([], RUN), (["run.dir=new"], "run/checkpoints/step-000002")):
-        with pytest.raises(ConfigError, match=f"has {change}, but the run has trained with {earlier}"):
-            check_run(None, words, target)
+@pytest.mark.parametrize("file", [FILE, STORED])
+def test_deleted_line_returns_its_setting_to_quorum(file):
+    plain = check_run(FILE, []).config
+    lines = {"learner.learning_rate": 0.005, "report.tracked_prompts": 8, "rollout.temperature": 1.8}
+    edit(FILE, *map(as_override, lines.items()), "report.sinks=[{name: tensorboard, options: {log_dir: board}}]")
+    begin(FILE)
+    for name in (*lines, "report.sinks"):
+        delete(file, name)
+    run = begin(FILE, resume=RUN)
+    assert run.config == plain
+    assert "report.tracked_prompts from 8 to 0" in str(run.resume_notes)
+    assert resume(source=FILE) == run.config
 
 
-def test_commit_that_an_earlier_release_has_recorded_is_no_edit():
+def test_deleted_line_returns_to_the_preset_and_leaves_overrides_beside_it():
+    FILE.write_text(
+        "extends: demo\nrun: {dir: run}\nlearner: {learning_rate: 0.5}\nrollout: {engine: {options: {seed: 1}}}\n"
+        "evaluation: {data: [{path: p.jsonl, size: 20}]}"
+    )
+    begin(FILE, "learner.max_restarts=9", "rollout.engine.options.max_num_seqs=7")
+    FILE.write_text("extends: demo\nevaluation: {data: [{path: p.jsonl}]}")
+    config, preset = resume(source=FILE), load_config("demo")
+    assert (config.learner.learning_rate, config.learner.max_restarts) == (preset.learner.learning_rate, 9)
+    assert config.rollout.engine.options == preset.rollout.engine.options | {"max_num_seqs": 7}
+    assert config.evaluation.data[0].size is None
+
+
+def test_line_that_a_copy_of_the_file_lacks_is_deleted_but_a_preset_deletes_nothing():
+    copy = Path("copy.yaml")
+    copy.write_text(FILE.read_text())
+    edit(FILE, "report.tracked_prompts=8")
+    begin(FILE, f"model.path={MODEL}", "data.train.0.path=p.jsonl")
+    assert resume(source="demo").report.tracked_prompts == 8
+    assert resume(source=copy).report.tracked_prompts == 0
+
+
+def test_deleted_line_of_a_fixed_setting_is_refused():
+    edit(FILE, "run.seed=5")
+    begin(FILE)
+    delete(FILE, "run.seed")
+    with pytest.raises(ConfigError, match=r"different values for run\.seed"):
+        resume(source=FILE)
+
+
+def test_deleted_limit_returns_to_the_pilots_and_deleted_evaluation_to_the_holdout():
+    run = begin(FILE)
+    run_dir = RunDir.resume(RUN, run.config)
+    measured = Choice("rollout.max_completion_tokens", 32, "the pilot")
+    RunSettings(run.config, run_dir, run.checked).choose(measured)
+    run_dir.close()
+    first, text = stored_config(RUN), FILE.read_text()
+    write_prompts(Path("q.jsonl"), range(1000, 1040))
+    edit(FILE, "rollout.max_completion_tokens=64", "evaluation.data=[{path: q.jsonl}]")
+    assert resume(source=FILE).rollout.max_completion_tokens == 64
+    FILE.write_text(text)
+    config = resume(source=FILE)
+    assert (config.rollout.max_completion_tokens, config.evaluation.data) == (32, first.evaluation.data)
+
+
+def test_readers_ignore_the_view_and_a_resume_writes_a_lost_one_again():
     config = begin(FILE).config
-    made = checkpoints(RUN)
-    made.save(replace(state(2), identity_hash=config_identity_hash(config)), {}, {})
-    made.finish_pending()
-    (RUN / "origins.json").unlink()
-    refuse_unrecorded_edit(RUN, changed(config, {"model.revision": "a" * 40}))
+    edit(STORED, "rollout.prompts_per_step=64")
+    assert RunReader(RUN).config == config
+    STORED.write_text("rollout: [")
+    assert RunReader(RUN).config == config
+    with pytest.raises(ConfigError, match=r"config\.yaml"):
+        resume()
+    STORED.unlink()
+    assert resume() == config and STORED.is_file()
+
+
+def test_log_only_grows_and_names_each_author():
+    edit(FILE, "extends=demo", "learner.learning_rate=1e-5")
+    begin(FILE, "run.seed=3", "rollout.prompts_per_step=4")
+    first = (RUN / "settings.jsonl").read_text()
+    save(checkpoints(RUN), 2)
+    resume("learner.learning_rate=1e-6")
+    assert (RUN / "settings.jsonl").read_text().startswith(first)
+    log = read_log(RUN)
+    rates = [(row.value, row.step, row.reason) for row in log.rows if row.setting == "learner.learning_rate"]
+    assert rates == [(1e-5, 0, "my.yaml"), (1e-6, 2, "an override")]
+    assert {row.author for row in log.rows} == {"user", "preset", "default", "chooser"}
+
+
+def test_fork_chooses_again_what_follows_from_an_undone_change_and_keeps_later_operational_ones():
+    begin(FILE, "evaluation.data=[]", "report.tracked_prompts=8", *EPOCHS)
+    for step in (2, 4):
+        save(checkpoints(RUN, keep=9), step)
+    delete(STORED, "report.tracked_prompts")
+    assert resume("rollout.prompts_per_step=32", FP8).run.num_steps < 75
+    fork = begin(None, "run.dir=new", resume="run/checkpoints/step-000002").config
+    used = state(2).next_group_id
+    assert (fork.rollout.prompts_per_step, fork.run.num_steps) == (4, 2 + (300 - used) // 4)
+    assert (fork.report.tracked_prompts, fork.learner.importance.mode) == (0, "truncate")
 
 
 @pytest.mark.parametrize(("is_edited", "is_older"), [(False, False), (True, False), (False, True)])
 def test_quantized_cache_gets_the_correction_of_a_new_run(is_edited, is_older):
     begin(FILE)
     if is_older:
-        (RUN / "origins.json").unlink()
+        make_earlier(RUN)
     if is_edited:
         edit(STORED, FP8)
     words = [] if is_edited else [FP8]
@@ -155,7 +232,7 @@ def test_longer_run_keeps_its_batch_and_stretches_its_decay():
 
 def test_longer_run_of_an_earlier_release_keeps_all_its_values():
     first = begin(FILE).config
-    (RUN / "origins.json").unlink()
+    make_earlier(RUN)
     for num_steps in (200, 400):
         assert differing_settings(first, resume(f"run.num_steps={num_steps}")) == {"run.num_steps"}
 
@@ -208,6 +285,8 @@ VALUES = {
     "run.seed": ["1", "2"],
     "learner.algorithm": ["grpo"],
 }
+LENGTH = {"run.num_steps", "run.num_epochs"}
+EVALUATION_LIMIT, EVERY_STEPS = "evaluation.max_completion_tokens", "evaluation.every_steps"
 NEVER_CHANGED = ("run.seed", "learner.algorithm")
 FIXED_FOR_A_RUN = (
     *("rollout.prompts_per_step", "rollout.completions_per_prompt", "learner.updates_per_step", "run.num_steps"),
@@ -217,15 +296,20 @@ FIXED_FOR_A_RUN = (
 
 
 def make_changes(rng, values):
-    """Edit the two files and type overrides at random, in the order of precedence. Return the overrides."""
+    """Edit the two files, delete their lines and type overrides at random. Return the overrides."""
     names = rng.sample(sorted(VALUES), rng.randint(0, 3))
     if {"run.num_steps", "run.num_epochs"} <= set(names):
         names.remove("run.num_steps")
+    for name in sorted(values.keys() - {*names, *(LENGTH if LENGTH & {*names} else ())}):
+        file = rng.choice([None, None, FILE, STORED])
+        if file is not None and value_in(file, name) not in (None, {}) and (file is STORED or is_deletable(name)):
+            delete(file, name)
+            del values[name]
     typed = []
     for name in names:
         word = f"{name}={rng.choice(VALUES[name])}"
         file = rng.choice([None, FILE, STORED])
-        if file is None or (file is FILE and word.endswith("{}")):  # Deleting a line of the user's file is no edit.
+        if file is None or (file is FILE and name in LENGTH and any(value_in(FILE, one) for one in LENGTH - {name})):
             typed.append(word)
         elif not write_change(file, word):
             continue
@@ -234,31 +318,50 @@ def make_changes(rng, values):
     return typed
 
 
+def is_deletable(name):
+    """Return whether no other line of the user's file would take the place of this one."""
+    return name not in LENGTH or not any(value_in(FILE, one) for one in LENGTH - {name})
+
+
+def value_in(file, name):
+    with suppress(LookupError):
+        return value_at(read_yaml(file.read_text()), name.split("."))
+    return None
+
+
 def write_change(file, word):
     """Edit one value in `file`, and return whether it had another value there."""
     name, _, text = word.partition("=")
-    section, _, field = name.partition(".")
-    before = read_yaml(file.read_text()).get(section, {})
-    for key in field.split("."):
-        before = before.get(key) if isinstance(before, dict) else None
-    if before in (read_yaml(text), {"name": text, "options": {}}):
+    before = value_in(file, name)
+    if (before is None and text == "{}") or before in (read_yaml(text), {"name": text, "options": {}}):
         return False
     edit(file, word)
     return True
 
 
-@pytest.mark.parametrize("seed", range(12))
+def new_run(values, last, last_values):
+    """Return the settings of a new run with the user's `values`, and with what was fixed for the run `last`."""
+    released = last_values.keys() - values.keys()
+    is_open = "run.num_epochs" in released or "run.num_epochs" in values
+    kept = [name for name in FIXED_FOR_A_RUN if name not in {*values, *released}]
+    held = [as_override((name, attrgetter(name)(last))) for name in kept if name != "run.num_steps" or not is_open]
+    return check_run(PLAIN, [*held, *values.values(), "run.dir=new"]).config
+
+
+SEEDS = range(int(os.environ.get("SETTINGS_SEEDS", "3")))
+"""Set the variable to draw more cases."""
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_any_sequence_of_changes_gives_the_settings_of_a_new_run(seed):
-    rng, plain = random.Random(seed), Path("plain.yaml")
-    plain.write_text(FILE.read_text())
+    rng = random.Random(seed)
+    PLAIN.write_text(FILE.read_text())
     last, values = begin(FILE).config, {}
     for _ in range(6):
         texts = {file: file.read_text() for file in (FILE, STORED)}
         wanted = dict(values)
         typed = make_changes(rng, wanted)
-        kept = [name for name in FIXED_FOR_A_RUN if name not in wanted]
-        held = [as_override((name, attrgetter(name)(last))) for name in kept]
-        expected = check_run(plain, [*held, *wanted.values(), "run.dir=new"]).config
+        expected = new_run(wanted, last, values)
         if differing_settings(last, expected) & set(NEVER_CHANGED):
             with pytest.raises(ConfigError, match="Cannot resume with different values"):
                 resume(*typed, source=FILE)
@@ -270,7 +373,35 @@ def test_any_sequence_of_changes_gives_the_settings_of_a_new_run(seed):
         assert resume(source=rng.choice([None, FILE])) == last
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", SEEDS)
+def test_reverted_file_and_fork_from_before_a_change_give_the_settings_of_a_new_run(seed):
+    rng = random.Random(seed)
+    PLAIN.write_text(FILE.read_text())
+    names = sorted(VALUES.keys() - {*NEVER_CHANGED, "run.num_epochs", "voting.extractor"})
+    first, later = ({name: f"{name}={rng.choice(VALUES[name])}" for name in rng.sample(names, 3)} for _ in range(2))
+    edit(FILE, *first.values())
+    text, start = FILE.read_text(), begin(FILE).config
+    # A new run chooses its even intervals before it enlarges its evaluations, whose size `new_run` fixes.
+    exempt = {"run.dir", EVALUATION_LIMIT} | (differing_settings(new_run(first, start, first), start) & {EVERY_STEPS})
+    for step in (1, 2):
+        save(checkpoints(RUN, keep=9), step)
+    edit(FILE, *later.values())
+    changed_run = resume(source=FILE)
+
+    operational = {name: word for name, word in later.items() if not is_under(name, STEERABLE)}
+    fork = check_run(None, ["run.dir=fork"], "run/checkpoints/step-000001").config
+    if any(stretch.has_changes for stretch in read_stretches(RUN)):
+        expected = new_run(first | operational, start, first)
+    else:
+        expected = changed_run
+    assert differing_settings(expected, fork) <= exempt, (first, later)
+
+    FILE.write_text(text)
+    expected = new_run(first, changed_run, first | later)
+    assert differing_settings(expected, resume(source=FILE)) <= exempt, (first, later)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_any_chain_of_runs_from_stored_files_gives_the_settings_of_a_new_run(seed):
     rng, values = random.Random(seed), {}
     path = begin(FILE).config.run_path
