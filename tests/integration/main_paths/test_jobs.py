@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.orchestration.records.run_config import stored_config
 from tests.support.integration.job_cluster import JobCluster, job_cluster
 from tests.support.integration.run_helpers import SIMULATED
 from tests.support.integration.submitted_runs import (
@@ -32,6 +33,7 @@ def test_a_run_is_submitted_scaled_and_stopped(cluster: JobCluster, tmp_path: Pa
     begin(cluster, scaled, *SIMULATED)
     scale(cluster, scaled)
     stop(cluster, scaled)
+    assert stored_config(scaled).rollout.num_samplers == 2, "a resume keeps the added sampler"
     assert_planted_nowhere(cluster, tmp_path, "quorum-scaled-1")
 
 
