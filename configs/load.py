@@ -261,13 +261,13 @@ def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunCon
     return _validate(tree)[0]
 
 
-def source_like(source: str | Path | None, path: str, *, is_evaluated: bool = False) -> str:
+def source_like(source: str | Path | RunConfig | None, path: str, *, is_evaluated: bool = False) -> str:
     """Return the data source entry for the data set at `path` as JSON text, such as `{"path": "test.jsonl"}`.
 
     The text can be used in an override such as `evaluation.data=[...]`.
 
     Args:
-        source: Preset name or YAML file. If it already lists `path`, the options of that entry are copied, such as its
+        source: Preset, YAML file or configuration. If it lists `path`, the options of that entry are copied, such as its
             columns and split. Only `size`, `seed`, `share` and `part` are left out.
         path: Any value that `data.train.N.path` accepts.
         is_evaluated: Copy the evaluation entry if `source` lists `path` for both training and evaluation. A split that

@@ -296,6 +296,11 @@ def migrated_info(info: Record) -> dict[str, Any]:
     return {name: value for name, value in info.items() if name not in ("overrides", "steered")}
 
 
+def had_settings_log(info: Record) -> bool:
+    """Return whether the release that wrote a run.json also wrote settings.jsonl."""
+    return bool(info.get("readers", 1) >= 13 and "overrides" not in info)
+
+
 def migrated_final_step(info: Record, latest_checkpoint: str) -> int | None:
     """Return `final_step` of a run.json. Up to 0.10, only the checkpoint's name shows where a restarted run ended."""
     if "final_step" in info:

@@ -10,17 +10,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, reduce
 from pathlib import Path
 from typing import Any
 
 from quorum.configs.identity import RESIZABLE
 from quorum.configs.load import put_value, read_view
 from quorum.configs.secrets import hide_secrets
+from quorum.configs.sections import merged
 from quorum.configs.setting_names import all_settings, default_values, names_in, settings_of
-from quorum.configs.trust import VIEW_FILE
+from quorum.configs.trust import SETTINGS_FILE, VIEW_FILE
 from quorum.errors import DataError, one_line
-from quorum.migration import corrected_settings, migrated_choice, with_added_settings
+from quorum.migration import corrected_settings, had_settings_log, migrated_choice, with_added_settings
 from quorum.utils.trees import value_at
 
 from .setting_rows import DEFAULT, FILE, GPUS, STRETCH, TYPED, Origin, SettingRow, setting_values
@@ -30,6 +31,7 @@ _CHOICES = "choices.jsonl"
 _RECORDS = ("run.json", "origins.json", "layout.json", "learned_budgets.json", STRETCHES, _CHOICES)
 _INTERVALS = ("checkpoint.every_steps", "guard.patience_steps", "evaluation.every_steps", "evaluation.doubling_from")
 """Releases up to 0.9 promised that a longer run keeps these settings."""
+_OF_TRACKERS = ("report.sinks", "report.tracked_prompts")
 _UNKNOWN = Origin("user", "you or a preset, under an earlier release")
 _MICRO_BATCH = "learner.max_tokens_per_micro_batch"
 _EVALUATION_DATA = "evaluation.data"
@@ -44,6 +46,8 @@ def earlier_rows(run_path: Path) -> tuple[SettingRow, ...]:
 @lru_cache(maxsize=16)
 def _rows_of(run_path: Path, contents: Sequence[tuple[str, bytes]]) -> tuple[SettingRow, ...]:
     records = {name: _parse(run_path / name, content) for name, content in contents if name != VIEW_FILE}
+    if had_settings_log(records.get("run.json", {})) and (run_path / "checkpoints/latest").is_file():
+        raise DataError(f"{run_path} has lost {SETTINGS_FILE}, the record of its settings. Restore the file.")
     if not dict(contents).keys() & {VIEW_FILE, "origins.json"}:
         return ()
     try:
@@ -109,19 +113,38 @@ class _EarlierRun:
         return frozenset(own & all_settings())
 
     def rows(self) -> Iterator[SettingRow]:
-        """Yield the first values, then what each stretch has changed, then the remaining records."""
+        """Yield the first values and the records without a date, and then what each stretch has changed."""
         stretches = self._records.get(STRETCHES, [])
         trees = _trees_of_stretches(self._tree, stretches)
+        file = self._last_file()
+        files = _trees_of_stretches(file or {}, stretches)
         yield from self._rows_of_values(dict(setting_values(trees[0])))
-        for stretch, before, after in zip(stretches, trees, trees[1:], strict=False):
-            earlier = dict(setting_values(before))
-            rows = self._rows_of_values(
-                {name: value for name, value in setting_values(after) if value != earlier[name]}
-            )
+        yield from self._rows_of_machine()
+        if file is not None:
+            yield SettingRow(setting=FILE, value=files[0], author="user")
+        for index, stretch in enumerate(stretches):
+            before, after = (dict(setting_values(tree)) for tree in trees[index : index + 2])
+            rows = list(self._rows_of_values({name: value for name, value in after.items() if value != before[name]}))
+            if files[index + 1] != files[index]:
+                rows.append(SettingRow(setting=FILE, value=files[index + 1], author="user"))
             begun = {name: value for name, value in stretch.items() if name not in ("step", "incarnation")}
             for row in (*rows, SettingRow(setting=STRETCH, value=begun, author="user")):
                 yield replace(row, step=stretch["step"], incarnation=stretch["incarnation"])
-        yield from self._other_rows(stretches)
+
+    def _last_file(self) -> dict[str, Any] | None:
+        """Return the user's settings in all files that the run was given, or None if it has no record of them.
+
+        Release 0.10 forgot a deleted line, but kept its value. The trackers' settings therefore count as lines of the
+        file, so that the next resume with that file stops sending prompts.
+        """
+        if not self._origins.get("files") and not self._origins.get("knows_all_files"):
+            return None
+        file: dict[str, Any] = deepcopy(reduce(merged, self._origins["files"].values(), {}))
+        for name in _OF_TRACKERS:
+            if file and self._origin(name) == _UNKNOWN:
+                report = file.setdefault("report", {})
+                report.setdefault(name.removeprefix("report."), self._values[name])
+        return file
 
     def _rows_of_values(self, values: Mapping[str, Any]) -> Iterator[SettingRow]:
         latest = self._latest_choices()
@@ -145,22 +168,15 @@ class _EarlierRun:
             return DEFAULT
         return TYPED if name in self._typed else _UNKNOWN
 
-    def _other_rows(self, stretches: Sequence[Mapping[str, Any]]) -> Iterator[SettingRow]:
-        """Yield the records that have no date. They count as part of the last stretch."""
-        place = {name: stretch[name] for stretch in stretches[-1:] for name in ("step", "incarnation")}
-        if self._origins.get("files") or self._origins.get("knows_all_files"):
-            files = [tree for tree in self._origins["files"].values() if tree]
-            yield SettingRow(setting=FILE, value=files[-1] if files else {}, author="user", **place)
+    def _rows_of_machine(self) -> Iterator[SettingRow]:
         if layout := self._records.get("layout.json"):
             gpus = {name: layout[name] for name in ("num_gpus", "gpu_name", "gpu_gib")}
-            yield SettingRow(setting=GPUS, value=gpus, author="chooser", **place)
+            yield SettingRow(setting=GPUS, value=gpus, author="chooser")
         budget = self._records.get("learned_budgets.json")
         if budget and budget["configured"] == self._values.get(_MICRO_BATCH):
             reason = f"the learner ran out of memory with the value {budget['configured']}"
             tokens = budget["max_tokens_per_micro_batch"]
-            yield SettingRow(
-                setting=_MICRO_BATCH, value=tokens, author="fallback", reason=reason, kind="on_top", **place
-            )
+            yield SettingRow(setting=_MICRO_BATCH, value=tokens, author="fallback", reason=reason, kind="on_top")
 
 
 def _has_automatic_holdout(tree: Mapping[str, Any]) -> bool:

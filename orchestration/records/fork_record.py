@@ -11,7 +11,7 @@ from quorum.utils.terminal import counted
 
 from .guard_record import GuardRecord
 from .record_file import read_record
-from .run_dir import resolve_run
+from .run_dir import read_info, resolve_run
 from .store import is_url
 from .stretches import read_stretches
 
@@ -66,6 +66,12 @@ def read_trial(run_path: Path) -> ForkTrial | None:
 def read_fork(run_path: Path) -> ForkRecord | None:
     """Return the record of a fork, or None for any other run. Raise DataError for a damaged file."""
     return read_record(run_path / FILE_NAME, ForkRecord)
+
+
+def is_unstarted_fork(run_path: Path) -> bool:
+    """Return whether the run is a fork that has made no attempt of its own."""
+    fork = read_fork(run_path)
+    return fork is not None and fork.incarnation == read_info(run_path).incarnation
 
 
 def first_group_id(run_path: Path) -> int:

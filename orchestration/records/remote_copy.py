@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
+from quorum.configs.trust import VIEW_FILE
 from quorum.errors import DataError
 from quorum.learner.checkpoint import MANIFEST
 
@@ -234,7 +235,8 @@ class RemoteCopy:
 
         The first upload of run.json precedes all other files, because it marks the URL as belonging to this run. The
         exported model is next. Later versions of run.json follow the model, so that the copy never describes the run as
-        finished before it contains the model.
+        finished before it contains the model. `config.yaml` precedes the log of settings, because an older view would
+        pass for the user's edits.
         """
         files = _files(self._run)
         retired = read_retired(self._run)
@@ -243,7 +245,7 @@ class RemoteCopy:
         if self._copy_model():
             self._remove_all(name for name in retired if name == SELECTION_FILE or name.startswith(f"{_MODEL}/"))
         apart = {"checkpoints", _MODEL, PARTS, OWNERS, TABLE, *_NOT_COPIED, *skipped_folders}
-        for name in sorted(files, key=lambda name: (name != SELECTION_FILE, name != "run.json")):
+        for name in sorted(files, key=lambda name: (name != SELECTION_FILE, name != "run.json", name != VIEW_FILE)):
             if name.partition("/")[0] not in apart:
                 self._put(self._run / name, name, files[name])
 

@@ -34,6 +34,8 @@ TYPED = Origin("user", "an override")
 EDITED = Origin("user", "an edit of config.yaml")
 SCALED = Origin("user", "quorum scale")
 NO_STORE = Origin("user", "a copy or a fork has no store")
+OF_COMMANDS = (TYPED, EDITED, SCALED, NO_STORE)
+"""The origins of the user's values that come from no file of theirs."""
 PRESET = Origin("preset")
 DEFAULT = Origin("default")
 

@@ -6,8 +6,8 @@ The view is written first. After a kill between the two, a resume takes the new 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from pathlib import Path
@@ -28,6 +28,7 @@ from quorum.utils.storage import write_atomic
 from .earlier_settings import earlier_rows
 from .setting_rows import DEFAULT, FILE, GPUS, Author, Origin, RunGpus, SettingRow, SettingsLog, setting_values
 
+_LOG = logging.getLogger(__name__)
 _ROWS = TypeAdapter(tuple[SettingRow, ...])
 
 
@@ -90,8 +91,10 @@ def record_rows(run_path: Path, rows: Sequence[SettingRow]) -> None:
     """Store the changes of a live run. The user's pending edits of other settings stay in the view."""
     log = SettingsLog((*read_log(run_path).rows, *rows))
     view = log.tree()
-    with suppress(ConfigError):  # A view that cannot be read is written anew.
+    try:
         view = read_view(run_path) or view
+    except ConfigError as error:
+        _LOG.warning(f"The run writes {VIEW_FILE} anew, because it cannot be read ({one_line(error)}).")
     for row in rows:
         if row.kind != "on_top":
             put_value(view, row.setting.split("."), row.value)

@@ -55,7 +55,7 @@ from .evaluation_data import with_evaluated_splits, without_evaluated_questions
 from .machine import Machine, detect_machine
 from .resume.choose_again import as_given, choose_again, held_in_new_run, held_in_resume
 from .resume.config import job_choices, resumed_changes
-from .resume.layout import ResumedLayout, run_gpus
+from .resume.layout import ResumedLayout, run_gpus, without_outdated_scale
 from .resume.prompt_limit import prompt_limit_choices
 from .resume.repeated_run import kept_choices, repeated_changes
 from .resume.user_changes import EVALUATION_DATA, UserChanges, new_authorship
@@ -210,6 +210,7 @@ def _resolve_resume(changes: UserChanges, machine: Machine | None) -> ResolvedRu
         machine = machine or detect_machine(config)
     except ResourceError as error:
         return ResolvedRun(config, None, choices, path, error)
+    changes = without_outdated_scale(changes, machine)
     held = held_in_resume(changes)
     # The layout's choosers reject every candidate that has a conflict, so the implied settings come first.
     implied = {

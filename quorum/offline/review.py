@@ -141,8 +141,8 @@ class _AnswerSource:
 
     def __init__(self, path: Path, prompts: str | None, overrides: Sequence[str], say: Callable[[str], None]) -> None:
         self._path, self._say, self.reader = path, say, RunReader(path)
-        stored, file = self.reader.config, path / "config.yaml"
-        data = [f"evaluation.data=[{source_like(file, prompts, is_evaluated=True)}]", ONE_VIEW] if prompts else []
+        stored = self.reader.config
+        data = [f"evaluation.data=[{source_like(stored, prompts, is_evaluated=True)}]", ONE_VIEW] if prompts else []
         self._overrides = [*data, *overrides]
         self.config = stored_config(path, self._overrides)
         if prompts:

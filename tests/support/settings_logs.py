@@ -6,9 +6,10 @@ import json
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from quorum.configs.identity import RESIZABLE
 from quorum.configs.load import load_config
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.records.setting_rows import STRETCH, SettingRow
+from quorum.orchestration.records.setting_rows import FILE, GPUS, STRETCH, SettingRow
 from quorum.orchestration.records.settings_log import read_log, row_of_choice, write_log
 from quorum.orchestration.records.stretches import Stretch, read_stretches
 from quorum.orchestration.setup.resume.user_changes import new_authorship
@@ -47,3 +48,15 @@ def make_earlier(path: Path, *overrides: str) -> None:
     (path / "settings.jsonl").unlink(missing_ok=True)
     info = json.loads((path / "run.json").read_text())
     (path / "run.json").write_text(json.dumps(info | {"overrides": overrides}))
+
+
+def make_release_0_10(path: Path, *overrides: str, files=None) -> None:
+    """Replace the log by the records of release 0.10. `files` maps the names of the user's files to their content."""
+    log = read_log(path)
+    files = files or {"my.yaml": log.fact(FILE)}
+    origins = {"own": sorted(log.request), "files": files, "knows_all_files": True, "settings": log.tree()}
+    (path / "origins.json").write_text(json.dumps(origins))
+    (path / "layout.json").write_text(
+        json.dumps(log.fact(GPUS) | {"automatic": sorted(RESIZABLE - log.request.keys())})
+    )
+    make_earlier(path, *overrides)

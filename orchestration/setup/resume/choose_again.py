@@ -14,6 +14,7 @@ from quorum.configs.identity import SAMPLING, is_changeable, is_under
 from quorum.configs.schema import RunConfig
 from quorum.configs.setting_names import all_settings, differing_settings
 
+from ...records.fork_record import is_unstarted_fork
 from ..choosers.draft import COMPLETION, PROMPT
 from ..choosers.length import DECAY, STEPS
 from ..choosers.token_limits import EVALUATION_LIMIT
@@ -79,7 +80,7 @@ def choose_again(
         held: the settings that stay as they are.
         choose: returns the choices of a new run with the given configuration, or None if they cannot be made.
     """
-    if not changes.settings:
+    if not changes.settings and not is_unstarted_fork(changes.path):  # A fork may have undone changes.
         return []
     chosen = _chosen_settings(changes)
     given = as_given(changes, held)

@@ -19,13 +19,13 @@ from quorum.configs.load import is_preset, own_tree, put_value, read_view, whole
 from quorum.configs.saved_values import named_settings
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import hide_secrets
-from quorum.configs.setting_names import all_settings, names_in, settings_of
+from quorum.configs.setting_names import names_in, settings_of
 from quorum.configs.trust import VIEW_FILE
 from quorum.errors import ConfigError
 from quorum.utils.trees import value_at
 
 from ...records.run_config import saved_settings
-from ...records.setting_rows import EDITED, FILE, NO_STORE, PRESET, TYPED, Origin
+from ...records.setting_rows import EDITED, FILE, NO_STORE, OF_COMMANDS, PRESET, TYPED, Origin
 from ...records.settings_log import read_log
 
 _LOG = logging.getLogger(__name__)
@@ -53,10 +53,14 @@ class EditedSettings:
         """The user's settings in their file."""
 
     def apply_view(self) -> None:
-        if not (self.path / VIEW_FILE).is_file():
+        view = read_view(self.path) if (self.path / VIEW_FILE).is_file() else {}
+        if not view:  # The file was lost, for example on a full disk.
             return
-        logged, view = self.log.tree(), read_view(self.path)
-        self._delete(list(deleted_between(logged, view)), {}, EDITED)
+        logged = self.log.tree()
+        fallbacks = {choice.setting for choice in self.log.choices if choice.kind == "fallback"}
+        for keys in deleted_between(logged, view):
+            if not settings_of([_dotted(keys)]).isdisjoint({*self.log.request, *fallbacks}):  # Quorum's values stay.
+                self._delete(keys, {}, EDITED)
         for name, value in _changed_values(logged, view):
             try:
                 put_value(self.tree, name.split("."), value)
@@ -75,7 +79,9 @@ class EditedSettings:
         if (last := self.log.fact(FILE)) is None:
             self._apply_first_file(source, self.file, overrides)
             return
-        self._delete(list(deleted_between(last, self.file)), whole, origin)
+        in_force = [keys for keys in deleted_between(last, self.file) if self._is_in_force(keys, last)]
+        for keys in in_force:
+            self._delete(keys, whole, origin)
         self.file_edits = list(map(as_override, _changed_values(last, self.file)))
         self.mark(self.file_edits, origin)
 
@@ -102,31 +108,43 @@ class EditedSettings:
         self.origins |= dict.fromkeys(settings, origin)
         self.released -= settings
 
-    def _delete(self, paths: Sequence[Sequence[str]], inherited: Mapping[str, Any], origin: Origin) -> None:
-        """Remove the values at `paths`, or replace them by those in `inherited`. Quorum's own values stay."""
-        fallbacks = {choice.setting for choice in self.log.choices if choice.kind == "fallback"}
-        removable = {*self.log.request, *self.origins, *(fallbacks if origin == EDITED else ())}
-        for keys in paths:
-            name = ".".join(map(str, keys))
-            if name in _REQUIRED or settings_of([name]).isdisjoint(removable):
-                continue
-            if name not in _LENGTH:
-                self._replace(keys, inherited, origin)
-            elif self._sets_length(name):
-                for other in _LENGTH:
-                    self._replace(other.split("."), inherited, origin)
+    def _is_in_force(self, keys: Sequence[str], file: Mapping[str, Any]) -> bool:
+        """Return whether a line of `file` gives its setting the value. Warn if a command has replaced it."""
+        name = _dotted(keys)
+        request = self.log.request | self.origins
+        origins = {request[setting] for setting in settings_of([name]) - self.released if setting in request}
+        if origins.isdisjoint(OF_COMMANDS):
+            return bool(origins)
+        with suppress(LookupError):
+            if any(edits_between(value_at(self.tree, keys), value_at(file, keys))):
+                _LOG.warning(
+                    f"Deleting {name} from your file changes nothing, because an override or an edit has replaced that "
+                    f"value. To return the setting to Quorum, delete it from {self.path / VIEW_FILE}."
+                )
+                return False
+        return True
+
+    def _delete(self, keys: Sequence[str], inherited: Mapping[str, Any], origin: Origin) -> None:
+        """Remove the value at the path `keys`, or replace it by the one in `inherited`."""
+        name = _dotted(keys)
+        if name not in (*_REQUIRED, *_LENGTH):
+            self._replace(keys, inherited, origin)
+        elif name in _LENGTH and self._sets_length(name):
+            for other in _LENGTH:
+                self._replace(other.split("."), inherited, origin)
 
     def _sets_length(self, name: str) -> bool:
         has_epochs = self.tree["run"].get("num_epochs") is not None
         return has_epochs == (name == "run.num_epochs")
 
     def _replace(self, keys: Sequence[str], inherited: Mapping[str, Any], origin: Origin) -> None:
-        name = ".".join(map(str, keys))
+        name = _dotted(keys)
         settings = settings_of([name])
         with suppress(LookupError, TypeError):  # An override may have replaced the value since.
             del value_at(self.tree, keys[:-1])[keys[-1]]
-        if name not in all_settings() and any(name.startswith(f"{setting}.") for setting in settings):
-            self._set_origins(settings, origin)  # The rest of the setting is still the user's.
+        is_part_of_setting = any(name.startswith(f"{setting}.") for setting in settings)
+        if is_part_of_setting:  # The rest of it is still the user's.
+            self._set_origins(settings, origin)
         else:
             self.origins = {setting: one for setting, one in self.origins.items() if setting not in settings}
             self.released |= settings
@@ -145,6 +163,10 @@ def edited_settings(path: Path) -> EditedSettings:
 def origin_of_file(source: str | Path | RunConfig) -> Origin:
     """Return the origin of a file's values. It omits the folder, which differs in every Ray job."""
     return Origin("user", "a loaded configuration" if isinstance(source, RunConfig) else Path(source).name)
+
+
+def _dotted(keys: Sequence[str]) -> str:
+    return ".".join(map(str, keys))
 
 
 def _changed_values(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

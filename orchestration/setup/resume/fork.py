@@ -25,7 +25,7 @@ from ...records.settings_log import read_log
 from ...records.store import is_url
 from ...records.stretches import Stretch, read_stretches
 from ...records.trained_questions import questions_of_earlier_data
-from .edited_settings import edited_settings
+from .edited_settings import EditedSettings, edited_settings
 from .stretch_text import stretches_in_force
 
 
@@ -84,20 +84,29 @@ def _inherited_settings(parent: Path, step: int, incarnation: int) -> tuple[Sett
     log = read_log(parent)
     undone = _undone_stretches(parent, step)
     prefix = log.before(undone[0].incarnation) if undone else log
-    steered = settings_of(name for stretch in undone for name in stretch.changes)
-    edited = edited_settings(parent)
-    latest = dict(setting_values(edited.tree))
-    carried = (log.request.keys() - steered) | edited.origins.keys()
-    deleted = (prefix.request.keys() - log.request.keys() - steered) | edited.released
-    view: dict[str, Any] = {}
-    for name, value in (dict.fromkeys(edited.origins) | dict(setting_values(prefix.tree()))).items():
-        is_latest = name in carried or log.latest[name].value == value  # Only the latest values have their secrets.
-        if name not in deleted:
-            put_value(view, name.split("."), latest.get(name, value) if is_latest else value)
+    undone_settings = settings_of(name for stretch in undone for name in stretch.changes)
+    view = _view_of_fork(edited_settings(parent), prefix, undone_settings)
     put_value(view, ["run", "copy_to"], "")
     rows = [row for row in prefix.rows if row.author != "guard"]  # The fork logs what its own guard.jsonl says.
     no_store = SettingRow(setting="run.copy_to", value="", author="user", reason=NO_STORE.reason)
     return SettingsLog((*rows, replace(no_store, step=step, incarnation=incarnation))), view
+
+
+def _view_of_fork(parent: EditedSettings, prefix: SettingsLog, undone: frozenset[str]) -> dict[str, Any]:
+    """Return the settings of `prefix` with the user's later changes, apart from those of the settings `undone`."""
+    request = parent.log.request.keys()
+    set_later = (request - undone) | parent.origins.keys()
+    deleted_later = (prefix.request.keys() - request - undone) | parent.released
+    earlier = dict(setting_values(prefix.tree()))
+    latest = dict(setting_values(parent.tree))
+    view: dict[str, Any] = {}
+    for name in dict.fromkeys([*earlier, *parent.origins]):
+        if name in deleted_later:
+            continue
+        # Even an unchanged value comes from `latest`, because the log hides secrets.
+        is_latest = name in set_later or parent.log.latest[name].value == earlier[name]
+        put_value(view, name.split("."), (latest if is_latest and name in latest else earlier).get(name))
+    return view
 
 
 def _undone_stretches(parent: Path, step: int) -> list[Stretch]:

@@ -26,8 +26,7 @@ from quorum.migration import lists_question
 from quorum.types import Role, prompt_id_of
 
 from ...records.export_evidence import MIN_HELD_OUT
-from ...records.fork_record import read_fork
-from ...records.run_dir import read_info
+from ...records.fork_record import is_unstarted_fork, read_fork
 from ...records.run_reader import RunReader
 from ...records.trained_questions import inherited_questions
 from ..choosers.holdout import held_out_keys, needs_evaluation_data, watching_training_prompts, with_held_out_parts
@@ -42,8 +41,7 @@ _OF_ONE_FILE = ("part", "split", "references", "format", "size")
 
 def may_take_other_data(path: Path, config: RunConfig) -> bool:
     """Return whether the run in `path` is a fork that has not started, and reads its prompts from `data.train`."""
-    fork = read_fork(path)
-    return fork is not None and fork.incarnation == read_info(path).incarnation and config.run.mode != "train_only"
+    return is_unstarted_fork(path) and config.run.mode != "train_only"
 
 
 def names_other_data(old: RunConfig, new: RunConfig) -> bool:

@@ -16,12 +16,13 @@ from quorum.utils.terminal import counted
 from ...cluster.gpus import Gpu
 from ...planning.layout import COUNT_SETTINGS, LAYOUT_SETTINGS, num_gpus
 from ...planning.memory import GIB
-from ...records.setting_rows import RunGpus
+from ...records.setting_rows import SCALED, RunGpus
 from ..choosers.draft import Draft
 from ..machine import Machine
 from .user_changes import UserChanges
 
 MICRO_BATCH = "learner.max_tokens_per_micro_batch"
+_SAMPLERS = "rollout.num_samplers"
 PLACEMENT = frozenset({*LAYOUT_SETTINGS, *COUNT_SETTINGS})
 
 
@@ -45,6 +46,8 @@ class ResumedLayout:
         if not now.num_gpus:
             return False
         used = num_gpus(self._stored)
+        if now.num_gpus < used and used > self.machine.num_gpus:  # The run may have been scaled since its record.
+            return True
         is_asked = self.config.cluster.num_gpus not in (None, self._stored.cluster.num_gpus)
         if is_asked and now.num_gpus != used:
             return True
@@ -93,6 +96,15 @@ class ResumedLayout:
             if not choice.holds_in(self.config):
                 choices.append(choice)
         return choices
+
+
+def without_outdated_scale(changes: UserChanges, machine: Machine) -> UserChanges:
+    """Leave the number of samplers from `quorum scale` to Quorum if it needs more GPUs, or the user gives others."""
+    config = changes.config
+    lacks_gpus = machine.device == "cuda" and not config.cluster.can_grow and num_gpus(config) > machine.num_gpus
+    is_outdated = lacks_gpus or config.cluster.num_gpus != changes.last.cluster.num_gpus
+    is_scaled = changes.authorship.request.get(_SAMPLERS) == SCALED
+    return changes.with_origin(_SAMPLERS, None) if is_scaled and is_outdated else changes
 
 
 def run_gpus(config: RunConfig, machine: Machine, own: Collection[str]) -> RunGpus:

@@ -28,7 +28,7 @@ from quorum.utils.ray_job import is_ray_job
 from ...config_loader import registries
 from ...records.fork_record import origin_step
 from ...records.run_config import stored_config
-from ...records.setting_rows import EDITED, NO_STORE, PRESET, SCALED, TYPED, Origin, SettingsLog
+from ...records.setting_rows import OF_COMMANDS, PRESET, TYPED, Origin, SettingsLog
 from ...records.settings_log import Authorship
 from .edited_settings import edited_settings, origin_of_file
 from .presets import check_preset
@@ -77,9 +77,10 @@ class UserChanges:
             differing_settings(self.last, self.config) | (self.own - self.last_own) | self.released | data
         ) - _PLACES
 
-    def with_origin(self, name: str, origin: Origin) -> UserChanges:
-        """Return the changes with another origin of the setting `name`."""
-        request = {**self.authorship.request, name: origin}
+    def with_origin(self, name: str, origin: Origin | None) -> UserChanges:
+        """Return the changes with another origin of the setting `name`. None leaves the setting to Quorum."""
+        origins = {**self.authorship.request, name: origin}
+        request = {setting: one for setting, one in origins.items() if one is not None}
         return replace(self, authorship=replace(self.authorship, request=request))
 
 
@@ -119,11 +120,11 @@ def find_changes(path: Path, source: str | Path | RunConfig | None, overrides: S
     released = frozenset(edited.released)
     origins = {name: origin for name, origin in log.request.items() if name not in released} | edited.origins
     restored = _choices_of_pilot(path, log, released)
-    # Whatever is unset would be filled in from the run.
+    # The released settings must count as given, because a resume fills in unset ones from the run.
     config = changed(config, {name: attrgetter(name)(config) for name in released})
     config = with_choices(config, restored)
     if source is not None:
-        replaced = {name for name, origin in origins.items() if origin in (TYPED, EDITED, SCALED, NO_STORE)}
+        replaced = {name for name, origin in origins.items() if origin in OF_COMMANDS}
         fallbacks = {choice.setting for choice in log.choices if choice.kind == "fallback"}
         check_preset(config, source, overrides, replaced | fallbacks | released)
         if is_ray_job() and _ADDRESS not in replaced and given_value(source, (), _ADDRESS) is None:

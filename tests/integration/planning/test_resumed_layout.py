@@ -12,6 +12,7 @@ from quorum.orchestration.driver.callbacks import Callbacks
 from quorum.orchestration.driver.training import run_training
 from quorum.orchestration.planning.layout import WIDTH, Layout, num_gpus
 from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.setting_rows import SCALED, SettingRow
 from quorum.orchestration.records.settings_log import read_log, record_rows, row_of_choice
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.resolve import resolve
@@ -123,6 +124,16 @@ def test_fallbacks_survive_other_gpus(runs, is_older):
     config = runs.resolved(16, "cluster.num_gpus=16").config
     assert Layout.of(config) == (True, 16, 16, 1)
     assert (config.learner.gradient_checkpointing, config.learner.max_tokens_per_micro_batch) == ("full", 1500)
+
+
+def test_scaled_number_of_samplers_stays_until_the_gpus_lack(runs):
+    first = runs.start("cluster.colocate=false", f"{WIDTH}=1", count=4)
+    more = first.rollout.num_samplers + 2
+    record_rows(
+        runs.path, [SettingRow(setting="rollout.num_samplers", value=more, author="user", reason=SCALED.reason)]
+    )
+    assert runs.resolved(8).config.rollout.num_samplers == more
+    assert num_gpus(runs.resolved(4).config) == 4
 
 
 def test_older_run_takes_further_gpus_only_on_request(runs):

@@ -10,12 +10,14 @@ import yaml
 from quorum.analysis.report.report import write_report
 from quorum.cli.main import run as quorum
 from quorum.configs import trust
+from quorum.configs.choices import Choice
 from quorum.configs.load import import_plugins
 from quorum.data.model_files import load_tokenizer
 from quorum.data.sources.rows import read_rows
 from quorum.errors import ConfigError, DataError
-from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.config_loader import load_run_config, registries
 from quorum.orchestration.records.run_config import stored_config
+from tests.support.settings_logs import create_run, log_choices
 from tests.support.stored_run import unpack
 
 PLUGIN = "from pathlib import Path\nPath({mark!r}).write_text('executed')\n"
@@ -188,3 +190,14 @@ def test_typed_options_of_a_function_need_only_the_approval_of_the_saved_ones(ho
         load_run_config(path / "config.yaml", typed)
     assert code_of("trust", str(path)) == 0
     assert load_run_config(path / "config.yaml", typed).voting.rewards[0].options == {"scale": 2}
+
+
+@pytest.mark.parametrize("has_view", [False, True])
+def test_log_of_another_persons_run_needs_approval_whatever_its_view_shows(tmp_path, has_view):
+    run = tmp_path / "run"
+    create_run("demo", [f"run.dir={run}"])
+    log_choices(run, [Choice("run.copy_to", f"file://{tmp_path}/elsewhere", "planted")])
+    if not has_view:
+        (run / "config.yaml").unlink()
+    with pytest.raises(ConfigError, match="quorum trust"):
+        stored_config(run, (), registries())

@@ -17,7 +17,7 @@ from quorum.configs.load import load_config
 from quorum.configs.run_sections import OPEN_END
 from quorum.configs.setting_names import differing_settings
 from quorum.configs.yaml_text import read_yaml
-from quorum.errors import ConfigError
+from quorum.errors import ConfigError, DataError
 from quorum.inputs.options import with_options
 from quorum.orchestration.driver.settings import RunSettings
 from quorum.orchestration.records.run_config import stored_config
@@ -29,7 +29,7 @@ from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.plan_text import summary_lines
 from quorum.utils.trees import value_at
 from tests.support.checkpoints import checkpoints, save, state
-from tests.support.settings_logs import make_earlier
+from tests.support.settings_logs import make_earlier, make_release_0_10
 from tests.support.started_runs import MODEL, begin, delete, edit, write_prompts
 
 pytestmark = pytest.mark.slow
@@ -122,6 +122,42 @@ def test_line_that_a_copy_of_the_file_lacks_is_deleted_but_a_preset_deletes_noth
     assert resume(source=copy).report.tracked_prompts == 0
 
 
+def test_override_stays_if_the_line_that_it_replaced_is_deleted(caplog):
+    edit(FILE, "learner.learning_rate=1e-5", "report.tracked_prompts=8")
+    begin(FILE, "learner.learning_rate=3e-7", "report.tracked_prompts=8")
+    delete(FILE, "learner.learning_rate")
+    delete(FILE, "report.tracked_prompts")
+    config = resume(source=FILE)
+    assert (config.learner.learning_rate, config.report.tracked_prompts) == (3e-7, 0)
+    assert "Deleting learner.learning_rate from your file changes nothing" in caplog.text
+
+
+def test_run_of_0_10_stops_tracking_for_a_line_that_it_forgot_and_keeps_its_override():
+    edit(FILE, "learner.learning_rate=1e-5", "report.tracked_prompts=8")
+    begin(FILE, "learner.learning_rate=3e-7")
+    delete(FILE, "report")
+    files = {"my.yaml": read_yaml(FILE.read_text()), "short.yaml": {"run": {"dir": "run"}}}
+    make_release_0_10(RUN, "learner.learning_rate=3e-7", files=files)
+    assert stored_config(RUN).report.tracked_prompts == 8
+    config = resume(source=FILE)
+    assert (config.learner.learning_rate, config.report.tracked_prompts) == (3e-7, 0)
+
+
+def test_fork_of_0_10_keeps_the_records_without_a_date_and_a_whole_epoch():
+    edit(FILE, "evaluation.data=[]", *EPOCHS[1:])
+    begin(FILE)
+    for step in (2, 4):
+        save(checkpoints(RUN, keep=9), step)
+    edit(FILE, "rollout.prompts_per_step=32")
+    resume(source=FILE)
+    make_release_0_10(RUN)
+    checkpoint = "run/checkpoints/step-000002"
+    assert check_run(FILE, ["run.dir=new"], checkpoint).config.rollout.prompts_per_step == 32
+    fork = check_run(None, ["run.dir=new"], checkpoint)
+    assert fork.config.run.num_steps == 2 + (300 - state(2).next_group_id) // 4
+    assert read_log(RUN).before(1).gpus == read_log(RUN).gpus is not None
+
+
 def test_deleted_line_of_a_fixed_setting_is_refused():
     edit(FILE, "run.seed=5")
     begin(FILE)
@@ -153,8 +189,14 @@ def test_readers_ignore_the_view_and_a_resume_writes_a_lost_one_again():
     assert RunReader(RUN).config == config
     with pytest.raises(ConfigError, match=r"config\.yaml"):
         resume()
+    STORED.write_text("")
+    assert resume() == config
     STORED.unlink()
     assert resume() == config and STORED.is_file()
+    save(checkpoints(RUN), 2)
+    (RUN / "settings.jsonl").unlink()
+    with pytest.raises(DataError, match=r"has lost settings\.jsonl"):
+        resume()
 
 
 def test_log_only_grows_and_names_each_author():
@@ -302,9 +344,13 @@ def make_changes(rng, values):
         names.remove("run.num_steps")
     for name in sorted(values.keys() - {*names, *(LENGTH if LENGTH & {*names} else ())}):
         file = rng.choice([None, None, FILE, STORED])
+        if file is FILE and isinstance(value_in(STORED, name), dict | list):
+            continue  # A deletion removes only the keys that the file has, and a plug-in's name has two spellings.
         if file is not None and value_in(file, name) not in (None, {}) and (file is STORED or is_deletable(name)):
+            is_replaced = file is FILE and value_in(FILE, name) != read_yaml(values[name].partition("=")[2])
             delete(file, name)
-            del values[name]
+            if not is_replaced:
+                del values[name]
     typed = []
     for name in names:
         word = f"{name}={rng.choice(VALUES[name])}"
