@@ -267,7 +267,7 @@ def source_like(source: str | Path | RunConfig | None, path: str, *, is_evaluate
     The text can be used in an override such as `evaluation.data=[...]`.
 
     Args:
-        source: Preset, YAML file or configuration. If it lists `path`, the options of that entry are copied, such as its
+        source: Preset, YAML file or configuration. If it lists `path`, that entry's options are copied, such as its
             columns and split. Only `size`, `seed`, `share` and `part` are left out.
         path: Any value that `data.train.N.path` accepts.
         is_evaluated: Copy the evaluation entry if `source` lists `path` for both training and evaluation. A split that
