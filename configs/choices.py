@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from pydantic_core import to_json
 
+from .run_sections import OPEN_END
 from .schema import RunConfig
 from .sections import changed
 
@@ -41,6 +42,11 @@ class Choice:
         text = self.value if isinstance(self.value, str) else to_json(self.value).decode()
         return f"{self.setting}={_PLAIN_PLUGIN.sub(lambda found: found[1], text)}"
 
+    @property
+    def text(self) -> str:
+        """The choice as a message names it."""
+        return "no step limit" if (self.setting, self.value) == ("run.num_steps", OPEN_END) else self.override
+
     def holds_in(self, config: RunConfig) -> bool:
         """Return whether the setting has the chosen value in `config`."""
         return to_json(attrgetter(self.setting)(config)) == to_json(self.value)
@@ -65,5 +71,5 @@ def describe_choices(choices: Iterable[Choice]) -> list[str]:
     """Return one sentence for each reason, with all values that were chosen for that reason."""
     by_reason: dict[str, list[str]] = {}
     for choice in choices:
-        by_reason.setdefault(choice.reason, []).append(choice.override)
-    return [f"Quorum has set {' '.join(overrides)}, because {reason}." for reason, overrides in by_reason.items()]
+        by_reason.setdefault(choice.reason, []).append(choice.text)
+    return [f"Quorum has set {' '.join(texts)}, because {reason}." for reason, texts in by_reason.items()]

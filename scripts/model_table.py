@@ -16,7 +16,7 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.planning.estimate import Planner
 from quorum.orchestration.planning.fit_suggestions import GB, LORA_RANK, Hardware, fits_in_memory
 from quorum.orchestration.planning.shape import Sizes, find_device, make_shape, model_sizes
-from quorum.orchestration.planning.whole_run import run_seconds
+from quorum.orchestration.planning.whole_run import estimate_whole_run
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
 
@@ -89,7 +89,7 @@ def _cells(name: str, folder: str, lora_rank: int) -> str:
     if index == len(GPU_COUNTS):
         return "Does not fit | "
     fewest = GPU_COUNTS[index]
-    parts = run_seconds(config(fewest), Planner(shape, hardware(fewest), mean_tokens=MEAN_TOKENS))
+    parts = estimate_whole_run(config(fewest), Planner(shape, hardware(fewest), mean_tokens=MEAN_TOKENS)).parts
     return f"{fewest} | {sum(parts) / 3600:.1f}"
 
 

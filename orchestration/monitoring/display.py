@@ -275,7 +275,7 @@ class Display(Heartbeat):
         training, tasks = self._training, open_tasks()
         cells = [f"{format_elapsed(now - self._began)} elapsed"]
         if training.done or training in tasks:
-            share = training.share
+            share = training.share_of_limits()
             cells.insert(0, f"step {training.done}/{self._num_steps}")
             if training in tasks and (left := training.seconds_left()):
                 cells.append(f"about {format_duration(left)} left")

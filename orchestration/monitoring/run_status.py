@@ -78,11 +78,9 @@ class StatusExporter:
         now, progress, path = time.time(), self._display.progress(), self._run_dir.path
         if (work_done := self._display.work_done()) != self._work_done:
             self._work_done, self._progressed_at = work_done, now
-        values = {
-            "restarts": self._run_dir.info.restarts,
-            "total_steps": self._config.run.num_steps,
-            "progress_timestamp_seconds": self._progressed_at,
-        }
+        values = {"restarts": self._run_dir.info.restarts, "progress_timestamp_seconds": self._progressed_at}
+        if not self._config.run.is_open_ended:
+            values["total_steps"] = self._config.run.num_steps
         if self._state != "starting":
             values["steps_done"] = progress.steps_done
         if progress.seconds_left is not None:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.utils.progress import Task, open_tasks
+from quorum.utils.terminal import counted
 
 from ..records.jsonl import supersession
 
@@ -92,6 +93,15 @@ class TrainingTask(Task):
         phases = [phase for phase in phases if not phase.is_upper_bound or phase.share >= MIN_BOUND_SHARE]
         left = max([left, *(phase.seconds_left() or 0.0 for phase in phases)])
         return min(left, max(0.0, self.ends_by - time.monotonic()))
+
+    def share_of_limits(self) -> float:
+        """Return the used fraction of the run's steps or of its time limit, whichever is larger."""
+        hours = self._config.run.max_hours
+        share_of_time = 0.0 if hours is None else 1 - (self.ends_by - time.monotonic()) / (3600 * hours)
+        return min(1.0, max(self.share, share_of_time))
+
+    def _describe_count(self) -> str:
+        return counted(self.done, "step") if self._config.run.is_open_ended else super()._describe_count()
 
     def _measure(self, values: Mapping[str, float]) -> None:
         if "time/step_seconds" not in values:

@@ -573,6 +573,7 @@ class TimeAtLength(NamedTuple):
     mean_completion_tokens: float
     max_completion_tokens: int
     run_seconds: float
+    num_steps: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,16 +7,17 @@ from dataclasses import asdict
 from textwrap import fill
 from typing import Any
 
+from quorum.configs.sections import changed
 from quorum.utils.terminal import counted
 
-from .disk import planned_need
+from .disk import DiskNeed, planned_need
 from .estimate import Estimate, Step
 from .fit_suggestions import GB, format_overrides
 from .gpu_budget import HEADROOM, learner_gpu_bytes
 from .operations import recomputed_layers
 from .routes import route_bytes
 from .tradeoffs import tradeoff_lines
-from .whole_run import run_seconds
+from .whole_run import WholeRun, estimate_whole_run
 
 
 def render(plan: Estimate) -> str:
@@ -84,8 +85,13 @@ def _learner(plan: Estimate) -> Iterator[str]:
         yield _size("routes of a step, at most", routes.per_step, "in Ray's object store")
 
 
+def _disk_need(plan: Estimate) -> DiskNeed:
+    num_steps = estimate_whole_run(plan.config, plan.planner).num_steps
+    return planned_need(changed(plan.config, {"run.num_steps": num_steps}), plan.shape)
+
+
 def _disk(plan: Estimate) -> Iterator[str]:
-    need = planned_need(plan.config, plan.shape)
+    need = _disk_need(plan)
     yield "disk of the run directory"
     if need.num_checkpoints:
         yield _size("a checkpoint on disk", need.checkpoint, f"up to {need.num_checkpoints} on disk at once")
@@ -146,15 +152,27 @@ def _steps(plan: Estimate) -> Iterator[str]:
 
 
 def _whole_run(plan: Estimate) -> Iterator[str]:
-    parts, config = run_seconds(plan.config, plan.planner), plan.config
-    updates = counted(config.run.num_steps * config.learner.updates_per_step, "update")
-    yield f"whole run: {sum(parts) / 60:,.1f} min for {updates} (simulated)"
-    yield "  " + ", ".join(f"{name} {seconds / 60:,.1f} min" for name, seconds in parts._asdict().items())
+    config = plan.config
+    run = estimate_whole_run(config, plan.planner)
+    updates = counted(run.num_steps * config.learner.updates_per_step, "update")
+    yield f"whole run: {60 * run.hours:,.1f} min for {updates} in {counted(run.num_steps, 'step')} (simulated)"
+    if run.num_steps < config.run.num_steps:
+        yield f"  run.max_hours={config.run.max_hours:g} ends the run"
+    yield "  " + ", ".join(f"{name} {seconds / 60:,.1f} min" for name, seconds in run.parts._asdict().items())
+    totals = _run_totals(plan, run)
+    cost = f", cost {totals['cost']:,.2f}" if "cost" in totals else ""
+    yield f"  {_number(totals['gpu_hours'])} GPU-hours{cost}"
     if plan.by_length:
         yield "  the time depends on the completions' length, from which the pilot chooses the limit:"
-        yield f"  {'mean tokens':>14}{'limit':>9}{'whole run':>14}"
-    for mean, limit, seconds in plan.by_length:
-        yield f"  {mean:>14,.0f}{limit:>9,}{seconds / 60:>10,.1f} min"
+        yield f"  {'mean tokens':>14}{'limit':>9}{'whole run':>14}{'steps':>9}"
+    for mean, limit, seconds, num_steps in plan.by_length:
+        yield f"  {mean:>14,.0f}{limit:>9,}{seconds / 60:>10,.1f} min{num_steps:>9,}"
+
+
+def _run_totals(plan: Estimate, run: WholeRun) -> dict[str, float]:
+    gpu_hours = plan.hardware.gpus * run.hours
+    cost = {"cost": gpu_hours * plan.hardware.price} if plan.hardware.price else {}
+    return {"num_steps": run.num_steps, "hours": run.hours, "gpu_hours": gpu_hours, **cost}
 
 
 def _step_line(plan: Estimate, name: str, step: Step) -> str:
@@ -170,7 +188,9 @@ def _step_line(plan: Estimate, name: str, step: Step) -> str:
 
 def as_json(plan: Estimate) -> dict[str, Any]:
     """Return the plan as JSON-compatible values, with sizes in bytes and times in seconds."""
-    sampler, learner, run = plan.sampler, plan.learner, run_seconds(plan.config, plan.planner)
+    sampler, learner = plan.sampler, plan.learner
+    run = estimate_whole_run(plan.config, plan.planner)
+    trains = plan.config.run.mode == "train"
     counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean", "max_sequences")
     return {
         "model": plan.shape.name,
@@ -192,11 +212,12 @@ def as_json(plan: Estimate) -> dict[str, Any]:
             **{name: getattr(sampler, name) for name in counts},
         },
         "route_bytes": route_bytes(plan.config, plan.shape)._asdict(),
-        "disk_bytes": round(planned_need(plan.config, plan.shape).total),
+        "disk_bytes": round(_disk_need(plan).total),
         "simulated": True,
         "rates": plan.rates.model_dump(),
         "configured": _step_json(plan, plan.configured),
-        "run_seconds": {**run._asdict(), "total": sum(run)} if plan.config.run.mode == "train" else None,
+        "run_seconds": {**run.parts._asdict(), "total": sum(run.parts)} if trains else None,
+        "whole_run": _run_totals(plan, run) if trains else None,
         "max_completion_tokens": plan.config.rollout.max_completion_tokens,
         "by_length": [row._asdict() for row in plan.by_length],
         "recommended": None if plan.recommended is None else _step_json(plan, plan.recommended),

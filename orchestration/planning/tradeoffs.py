@@ -108,6 +108,8 @@ def more_updates(config: RunConfig, num_prompts: int | None = None) -> Iterator[
     for name in ("run.num_steps", "checkpoint.every_steps"):
         if (steps := attrgetter(name)(config)) > 1:
             wanted[name] = max(1, steps // factor)
+    if config.run.is_open_ended:
+        del wanted["run.num_steps"]
     if (steps := config.evaluation.every_steps) > 1:
         wanted["evaluation.every_steps"] = max(1, round(steps / factor, 2) if steps % factor else steps // factor)
     recompute: dict[str, Any] = {"learner.old_logprobs": "recompute"}

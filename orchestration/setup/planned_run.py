@@ -12,7 +12,7 @@ from quorum.errors import ConfigError
 
 from ..planning.estimate import MEAN_SHARE, Estimate, Planner, TimeAtLength, make_estimate
 from ..planning.shape import ModelShape
-from ..planning.whole_run import run_seconds
+from ..planning.whole_run import estimate_whole_run
 from .checks.model_checks import check_fit, check_sequence_parallel
 from .choosers.token_limits import expected_limits
 from .resolve import ResolvedRun
@@ -52,8 +52,8 @@ def _after_pilot(config: RunConfig, mean: float) -> RunConfig:
 
 def _time_at_length(config: RunConfig, planner: Planner, mean: float) -> TimeAtLength:
     after = _after_pilot(config, mean)
-    parts = run_seconds(after, replace(planner, mean_tokens=mean))
-    return TimeAtLength(mean, after.rollout.max_completion_tokens, sum(parts))
+    run = estimate_whole_run(after, replace(planner, mean_tokens=mean))
+    return TimeAtLength(mean, after.rollout.max_completion_tokens, sum(run.parts), run.num_steps)
 
 
 def _model_problems(config: RunConfig, shape: ModelShape) -> tuple[str, ...]:

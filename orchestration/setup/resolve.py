@@ -38,6 +38,7 @@ from .choosers.memory import (
     choose_larger_cpu_cache,
     choose_larger_micro_batch,
     choose_memory_settings,
+    choose_micro_batch_of_longest,
 )
 from .choosers.selection import EXPORT, choose_selection
 from .choosers.speed import choose_fastest_layout
@@ -87,6 +88,7 @@ CHOOSERS: tuple[Chooser, ...] = (
     choose_thinking_limit,
     choose_fastest_layout,
     choose_upper_limit,
+    choose_micro_batch_of_longest,
     choose_larger_micro_batch,
     choose_voting_workers,
     choose_sync_buckets,

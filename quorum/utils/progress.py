@@ -70,10 +70,13 @@ class Task:
 
     def describe(self) -> str:
         """Return a text such as "3/12 runs, about 5 min left"."""
-        parts = [f"{self.done:,}/{self.total:,} {self.unit}", self.note]
+        parts = [self._describe_count(), self.note]
         if (left := self.seconds_left()) and not self._is_loose_bound(left):
             parts.append(f"{'up to' if self.is_upper_bound else 'about'} {format_duration(left)} left")
         return ", ".join(filter(None, parts))
+
+    def _describe_count(self) -> str:
+        return f"{self.done:,}/{self.total:,} {self.unit}"
 
     def _is_loose_bound(self, seconds: float) -> bool:
         """Return whether `seconds` is only an upper bound, and the enclosing task expects to end sooner."""

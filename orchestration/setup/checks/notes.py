@@ -124,12 +124,13 @@ def _text_notes(config: RunConfig) -> list[str]:
 
 
 def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] = ()) -> list[str]:
-    """Return a warning for each data source that lacks the ground-truth column needed to measure accuracy.
+    """Return warnings about data sources that seem to have ground truth in a column that is not read.
 
-    Only the first row of each source is checked. Ground truth is optional for training, so a training source is checked
-    only if the user has set its `columns.answer`.
+    Only the first row of each source is checked. Ground truth is optional. A source without `columns.answer` therefore
+    counts only if it is evaluated and has a column besides its prompts, and all such sources share one warning.
     """
-    notes = []
+    notes: list[str] = []
+    unnamed: list[str] = []
     for given, is_evaluated in [*((one, False) for one in trained), *((one, True) for one in evaluated)]:
         source = resolved(given)
         name = source.columns.answer
@@ -137,13 +138,15 @@ def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] 
             continue
         first = next(iter(read_rows(changed(source, {"part": "all"}), frozenset())), None)
         wanted = set(map(fold, top_level([name] if name else ANSWER_COLUMNS)))
-        if first is None or wanted & set(map(fold, first.columns)):
+        if first is None or wanted & set(map(fold, first.columns)) or (name is None and len(first.columns) == 1):
             continue
         likely = nearest(name or "answer", first.columns, 0.5)
         problem = f"there is no column {name!r}" if name else "no ground-truth answers were found"
-        notes.append(
+        (notes if name else unnamed).append(
             f"{first.where}: {problem}, so accuracy cannot be measured on this data. Set "
             f"columns.answer={shell_quote(likely or 'COLUMN')} if that column holds the answers, or judge the trained "
             f"model with `quorum review`. The columns are {join_names(first.columns, MAX_LISTED_COLUMNS)}."
         )
-    return notes
+    if len(unnamed) > 1:
+        unnamed[0] += f" The same holds for {counted(len(unnamed) - 1, 'other data set')}."
+    return notes + unnamed[:1]

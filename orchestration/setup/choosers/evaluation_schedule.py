@@ -18,7 +18,7 @@ from quorum.types import SamplingSettings
 from ..evaluation_passes import evaluation_passes, evaluation_sources, greedy_sampling, needs_greedy_pass
 from ..inputs import load_run_prompts
 from .draft import Draft
-from .length import has_open_end
+from .length import UNKNOWN_LENGTH, has_open_end
 
 BUDGET = 1 / 4
 """The fraction of a run's work that its evaluations may take."""
@@ -91,8 +91,8 @@ def choose_evaluation_schedule(draft: Draft) -> None:
     # A time limit can end the run early, when the doubling intervals have already spent most of the budget.
     if num_prompts < FEW_PROMPTS and not draft.survey.num_shared and not has_open_end(draft):
         _choose_larger_groups(draft, share_of_run)
-    reason = f"{count} evaluations of {num_prompts:,} prompts take about {share_of_run(draft.config):.0%} of the run"
-    draft.propose(schedule, reason)
+    reason = f"a run of this length gets {count} evaluations of {num_prompts:,} prompts"
+    draft.propose(schedule, UNKNOWN_LENGTH if has_open_end(draft) else reason)
 
 
 def _choose_larger_groups(draft: Draft, share_of_run: Callable[[RunConfig], float]) -> None:

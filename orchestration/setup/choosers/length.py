@@ -12,6 +12,8 @@ from .draft import Draft
 
 STEPS = "run.num_steps"
 DECAY = "learner.decay_updates"
+UNKNOWN_LENGTH = "the number of steps is not known in advance"
+"""The reason for the intervals of a run that only its time limit ends."""
 
 
 def choose_steps_of_epochs(draft: Draft) -> None:
@@ -60,9 +62,6 @@ def choose_open_end(draft: Draft) -> None:
             f"run.max_hours={config.run.max_hours:g} does not give. Also set {STEPS} or run.num_epochs, or set {DECAY} "
             "and learner.min_learning_rate."
         )
-    if draft.machine.described:  # A plan gives the time of a run of the usual length.
-        return
-    values: dict[str, int] = {STEPS: OPEN_END}
+    draft.add([Choice(STEPS, OPEN_END, f"only run.max_hours={config.run.max_hours:g} ends the run")])
     if config.evaluation.doubling_from and not config.evaluation.every_steps:
-        values |= draft.unset({"evaluation.every_steps": config.run.num_steps})
-    draft.add(choices_of(values, f"only run.max_hours={config.run.max_hours:g} ends the run"))
+        draft.add(choices_of(draft.unset({"evaluation.every_steps": config.run.num_steps}), UNKNOWN_LENGTH))

@@ -175,6 +175,18 @@ def pass_choices(config: RunConfig) -> Iterator[list[Choice]]:
             yield [*recompute, Choice("learner.max_tokens_per_micro_batch", tokens, reason)]
 
 
+def choose_micro_batch_of_longest(draft: Draft) -> None:
+    """Enlarge micro-batches that were lowered before the completion limit rose above them."""
+    config, limit = draft.config, draft.limit
+    tokens = config.learner.max_tokens_per_micro_batch
+    is_lowered = tokens < draft.given.learner.max_tokens_per_micro_batch
+    if limit is None or limit.hardware is None or not is_lowered or tokens >= config.max_training_len:
+        return
+    values = {"learner.max_tokens_per_micro_batch": config.max_training_len}
+    if limit.fits(changed(config, values)):
+        draft.propose(values, "the longest sequence needs that much memory anyway")
+
+
 def choose_larger_micro_batch(draft: Draft) -> None:
     """Double a small model's micro-batches on a GPU, if that leaves room for an engine that stays awake."""
     config, limit = draft.config, draft.limit

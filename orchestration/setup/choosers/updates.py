@@ -18,6 +18,7 @@ from ...planning.estimate import MEAN_SHARE, Planner
 from ...planning.memory import keeps_average
 from ...planning.tradeoffs import MIN_SAVED_SHARE, more_updates, smaller_cache
 from .draft import Draft
+from .length import UNKNOWN_LENGTH, has_open_end
 
 UPDATES = "learner.updates_per_step"
 RECOMPUTE: dict[str, Any] = {"learner.old_logprobs": "recompute"}
@@ -76,7 +77,8 @@ def choose_intervals(draft: Draft) -> None:
         "checkpoint.every_steps": min(half, config.checkpoint.every_steps),
         "guard.patience_steps": min(fifth, config.guard.patience_steps),
     }
-    draft.propose(intervals, f"the run has {counted(config.run.num_steps, 'step')}")
+    length = f"the run has {counted(config.run.num_steps, 'step')}"
+    draft.propose(intervals, UNKNOWN_LENGTH if has_open_end(draft) else length)
 
 
 def _can_merge_steps(config: RunConfig) -> bool:
@@ -120,15 +122,15 @@ def updates_advice(draft: Draft, num_prompts: int) -> str | None:
     change = next(more_updates(config, num_prompts), None)
     if change is None:
         return None
-    count, num_steps = change.num_steps, change.values["run.num_steps"]
+    count, num_steps = change.num_steps, change.values.get("run.num_steps", config.run.num_steps)
     if config.learner.updates_per_step > 1 and not _watches_between(config, num_steps, config.run.num_steps):
         return None  # The user or the memory has decided the number of updates.
     change = replace(change, values={**change.values, **_converted_settings(config, count)})
     gain = f"save {count - 1} of every {count} weight syncs and waits for the longest completion"
     if speedup := _speedup(draft, change.values, count):
         gain = f"train {speedup:.1f} times as fast (simulated)"
-    total = num_steps * change.values[UPDATES]
-    return f"{change.title} would {gain}. For {total} updates, set {' '.join(change.overrides)}"
+    action = "Set" if config.run.is_open_ended else f"For {num_steps * change.values[UPDATES]} updates, set"
+    return f"{change.title} would {gain}. {action} {' '.join(change.overrides)}"
 
 
 def cache_advice(draft: Draft) -> str | None:

@@ -45,6 +45,19 @@ def test_plan_reports_size_cost_and_the_fastest_gpu_split(model: str) -> None:
     assert "estimated" in made["rates"]["source"]
 
 
+def test_plan_follows_the_time_limit_and_prices_the_whole_run(model: str) -> None:
+    words = [DEFAULTS, model, "run.dir=r", "data.train.0.path=no.jsonl", "rollout.max_completion_tokens=1024"]
+    words += ["run.max_hours=72", "--gpus", "1", "--price", "2"]
+    made = json.loads(plan(*words, "--json"))
+    run = made["whole_run"]
+    assert run["hours"] == pytest.approx(72, abs=0.1) and run["cost"] == pytest.approx(2 * run["hours"])
+    assert made["run_seconds"]["steps"] == pytest.approx(run["num_steps"] * made["configured"]["seconds"])
+    printed = plan(*words)
+    assert f"in {run['num_steps']:,} steps" in printed and "no step limit" in printed
+    assert not re.search(r"1,?000,?000|run.num_steps|25 steps", printed)
+    assert json.loads(plan(*words, "run.num_steps=3", "--json"))["whole_run"]["num_steps"] == 3
+
+
 @pytest.mark.slow
 def test_host_memory_is_checked_only_if_it_is_given(model: str) -> None:
     def problems(*words: str) -> list[str]:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import io
 import json
 import queue
+import time
 from types import SimpleNamespace
 
 import pytest
 
 from quorum.cli.submit import _print_progress
+from quorum.configs.load import load_config
+from quorum.configs.run_sections import OPEN_END
 from quorum.configs.sections import changed
 from quorum.experiments.job_progress import JobsTask
 from quorum.learner.rank import Progress, Rank
@@ -221,3 +224,11 @@ def test_the_pilots_estimate_holds_until_a_step_is_timed(clock):
     assert task.seconds_left() == 1000 + 11 * 50
     task.finish_step(1, step(evaluation=300))
     assert task.seconds_left() == 9900 + 10 * 300
+
+
+def test_run_that_only_hours_end_shows_no_total_and_its_share_of_the_time():
+    task = TrainingTask(load_config("demo", ["run.max_hours=2", f"run.num_steps={OPEN_END}"]))
+    task.ends_by = time.monotonic() + 1800
+    task.begin_attempt(72)
+    assert task.describe() == "72 steps"
+    assert task.share_of_limits() == pytest.approx(0.75, abs=0.01)

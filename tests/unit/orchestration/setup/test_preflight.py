@@ -81,6 +81,9 @@ def test_only_evaluation_data_needs_ground_truth(tmp_path) -> None:
     assert answer_notes(sources) == []
     [note] = answer_notes([], sources)
     assert "no ground-truth answers were found" in note and "columns.answer" in note and "label" in note
+    assert answer_notes([], sources * 3) == [f"{note} The same holds for 2 other data sets."]
+    path.write_text('{"prompt": "1+1"}\n')
+    assert answer_notes([], sources) == []
     path.write_text('{"prompt": "1+1", "Answer": "2"}\n')
     assert answer_notes([], sources) == []
     prepared = DataSource(path=str(Path(__file__).parents[4] / "data/demo/counting/test.parquet"))

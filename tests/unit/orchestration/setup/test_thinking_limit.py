@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.configs.schema import LearnerSection
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError
 from quorum.orchestration.planning.estimate import Planner, Rates
@@ -68,6 +69,8 @@ def test_the_pilot_starts_as_high_as_fits_with_the_same_batch_and_method(tmp_pat
         return rollout.prompts_per_step, rollout.completions_per_prompt, learner.lora, learner.offload
 
     assert method(run.config) == method(usual.config)
+    tokens = run.config.learner.max_tokens_per_micro_batch
+    assert tokens >= min(run.config.max_training_len, LearnerSection().max_tokens_per_micro_batch)
 
 
 @pytest.mark.parametrize(("mean", "limit"), [(100, 1024), (400, 3072), (1500, 9216), (50_000, 32768)])
@@ -80,7 +83,7 @@ def test_the_expected_limit_triples_the_assumed_ninetieth_percentile(mean, limit
 def test_a_plan_takes_the_pilots_limit_and_shows_the_time_at_other_lengths(tmp_path):
     plan = planned(DEFAULTS, thinking_inputs(tmp_path, SMALL), mean=1500)
     assert (plan.config.rollout.max_completion_tokens, plan.config.evaluation_completion_tokens) == (9216, 32768)
-    means, limits, seconds = zip(*plan.by_length, strict=True)
+    means, limits, seconds, _ = zip(*plan.by_length, strict=True)
     assert means == (2048, 4096, 8192, 16384) and limits[0] < limits[-1] == 32768
     assert list(seconds) == sorted(set(seconds))
 
