@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -36,7 +36,7 @@ from quorum.host.gpu_environment import VISIBLE_GPUS, assigned_gpus, drop_expand
 from quorum.host.machine import count_reads, gc_paused
 from quorum.sync.messages import ScoredText, TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
-from quorum.types import Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
+from quorum.types import ActorName, Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
 from quorum.types.cache_use import CacheUse
 from quorum.utils.worker_log import Message, WorkerLog
 
@@ -45,6 +45,7 @@ from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSetting
 from .engines import ENGINES
 from .episodes import Episodes
 from .packed_request import unpacked_request
+from .read_ahead import ReadAhead
 from .tools.formats import make_format
 from .tools.interface import ToolSettings
 from .tools.runner import ToolRunner
@@ -89,6 +90,7 @@ class Sampler:
         self._abandoned.set()
         self._num_abandonments = 0
         self._has_complained = False
+        self._readers: dict[ActorName, ReadAhead] = {}
         self._mark = watchdog.new_mark("sampler")
         self._engine: Engine | None = None
         self._tools: ToolRunner | None = None
@@ -226,14 +228,21 @@ class Sampler:
             if self._episodes is None
             else partial(self._episodes.generate, request)
         )
-        if request.voter is None or not request.vote_only:
-            return await generate()
-        finished: asyncio.Queue[Completion] = asyncio.Queue()
-        asking = asyncio.ensure_future(self._stop_decided(request, finished))
-        try:
-            return await generate(finished.put_nowait)
-        finally:
-            asking.cancel()
+        with ExitStack() as cleanup:
+            listeners = []
+            if request.reader is not None:
+                reader = self._readers.setdefault(request.reader, ReadAhead(request.reader))
+                listeners.append(cleanup.enter_context(reader.group(request.prompt.extractor)))
+            if request.voter is not None and request.vote_only:
+                finished: asyncio.Queue[Completion] = asyncio.Queue()
+                cleanup.callback(asyncio.ensure_future(self._stop_decided(request, finished)).cancel)
+                listeners.append(finished.put_nowait)
+
+            def report(completion: Completion) -> None:
+                for listener in listeners:
+                    listener(completion)
+
+            return await (generate(report) if listeners else generate())
 
     async def _stop_decided(self, request: GroupRequest, finished: asyncio.Queue[Completion]) -> None:
         """Once a prompt's majority answer is certain, stop its completions that vote but are not trained on.

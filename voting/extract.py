@@ -55,6 +55,8 @@ _CLOSING_MARKS = (">", "]", "}", "```")
 
 ExtractorFunction = Callable[[str, Any], str | None]
 """The signature of an extractor: it takes the text and validated options, and returns the stripped answer or None."""
+Reading = tuple[str | None, str | None]
+"""A completion's answer and its ineligible answer. At least one of the two is None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +84,8 @@ class ExtractorEntry(Entry[ExtractorFunction]):
     """Whether the extractor returns part of the text unchanged, without checking that it looks like an answer."""
     allows_repetition: bool = False
     """Whether an answer counts even if it comes from endless repetition."""
+    is_slow: bool = False
+    """Whether a linear extractor can take a millisecond. A run then reads each answer when its completion ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +104,8 @@ class BoundExtractor:
     is_canonical: bool = False
     is_verbatim: bool = False
     allows_repetition: bool = False
+    known: Mapping[str, Reading] = field(default_factory=dict, repr=False, compare=False)
+    """The results of `read` that are already known, by text."""
 
     @property
     def preload(self) -> tuple[str, ...]:
@@ -127,13 +133,15 @@ class BoundExtractor:
         """
         return self._read_answer(text)[0]
 
-    def read(self, text: str) -> tuple[str | None, str | None]:
-        r"""Return a completion's answer and its ineligible answer. At least one of the two is None.
+    def read(self, text: str) -> Reading:
+        r"""Return a completion's answer and its ineligible answer.
 
         Example:
             >>> make_extractor(Plugin(name="boxed")).read(r"\boxed{12}" * 17)
             (None, '12')
         """
+        if text in self.known:
+            return self.known[text]
         answer, repeated = self._read_answer(text)
         if answer is None and repeated is None and self.ineligible is not None:
             return None, self.ineligible(text, self.options)
@@ -235,7 +243,7 @@ def _is_linear_chain(options: ChainOptions) -> bool:
 
 
 EXTRACTORS: Registry = {
-    "auto": ExtractorEntry(extract_auto, is_linear=True, ineligible=read_unmarked_record),
+    "auto": ExtractorEntry(extract_auto, is_linear=True, ineligible=read_unmarked_record, is_slow=True),
     "boxed": ExtractorEntry(extract_boxed, is_linear=True),
     "boxed_raw": ExtractorEntry(extract_boxed_raw, is_linear=True, is_verbatim=True, allows_repetition=True),
     "answer_tags": ExtractorEntry(extract_answer_tags, TagOptions, is_linear=True),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import TypeVar
 
 from quorum.configs.load import import_plugins
@@ -16,6 +17,7 @@ from quorum.errors import ConfigError
 from quorum.types import Declarations, FinishReason, GroupScores, Resolution, RolloutGroup, ScoredGroup, Tally
 
 from .answers.comparison import is_doubtful
+from .early_readings import EarlyReadings
 from .equivalence import make_equivalence
 from .extract import BoundExtractor, extractor_of
 from .resolve import check
@@ -72,6 +74,7 @@ class Phases:
         self.pool.need(prepare_measure(self._rule_options))
         self.prepare([None, *section.source_extractors])
         self._asker = Asker(self.pool)
+        self._early = EarlyReadings()
         self.functions = RewardFunctions(section, callables)
 
     @property
@@ -104,6 +107,15 @@ class Phases:
         """Stop the worker processes within `timeout` seconds."""
         self.pool.stop(timeout)
         self.functions.pool.stop(timeout)
+
+    async def read_ahead(self, texts: Iterable[tuple[str | None, str]]) -> None:
+        """Read the answers of finished completions, so that the vote on their groups need not.
+
+        Each of `texts` is a pair of the prompt's own extractor, if it has one, and a completion's text.
+        """
+        extractor_named = cache(self._extractor)
+        for name, text in texts:
+            self._early.add(extractor_named(name), text)
 
     async def tally(
         self,
@@ -140,9 +152,10 @@ class Phases:
 
     async def count_answers(self, group: RolloutGroup, extractor: str | None = None, jury: Jury | None = None) -> Tally:
         """Extract and cluster the answers of one group as `tally` does, but without vote weights or similarities."""
+        texts = (completion.text for completion in group.completions)
         steps = tally(
             group,
-            self._extractor(extractor),
+            self._early.attach(self._extractor(extractor), texts),
             self.equivalence,
             truncated=self._section.truncated,
             jury=jury,

@@ -29,6 +29,7 @@ from quorum.errors import (
     was_killed,
 )
 from quorum.types import (
+    ActorName,
     GroupScores,
     PromptData,
     Resolution,
@@ -40,6 +41,7 @@ from quorum.types import (
 )
 from quorum.utils.inbox import Inbox
 
+from .extract import entry_of
 from .phases import Phases
 from .rewards.reward_output import TallyWithOutput, attach_output, log_output
 from .rewards.rewards import apply_verifier, summarize_scores
@@ -132,6 +134,8 @@ class VoteFuture:
     method: str
     arguments: tuple[Any, ...]
     keywords: Mapping[str, Any] = field(default_factory=dict)
+    preferred: Replica | None = None
+    """The replica that has read the group's answers ahead. It gets the request unless it is full or gone."""
     answer: Future[Any] = field(default_factory=Future)
     ref: Any = None
     """The Ray reference to the result, or None while the request is queued."""
@@ -270,16 +274,28 @@ class VotingService:
         prompt: PromptData | None = None,
         answers_only: bool = False,
         terms: tuple[TermValues, ...] = (),
+        group_id: int | None = None,
     ) -> VoteFuture:
         """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for the result.
 
-        `what` describes the request in error messages. The other arguments are those of `Voter.tally_group`, with Ray
-        references in place of groups.
+        `what` describes the request in error messages. With `group_id`, the request goes to the worker that
+        `reader_for` names. The other arguments are those of `Voter.tally_group`, with Ray references for groups.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
         options = {"prompt": prompt, "answers_only": answers_only, "terms": terms}
         keywords = {name: value for name, value in options.items() if value}
-        return self._enqueue(VoteFuture(what, "tally_group", arguments, keywords))
+        preferred = None if group_id is None else self._reader(group_id, extractor)
+        return self._enqueue(VoteFuture(what, "tally_group", arguments, keywords, preferred))
+
+    def reader_for(self, group_id: int, extractor: str | None) -> ActorName | None:
+        """Name the worker that should read a group's answers ahead of its vote, or None if that would save no time."""
+        replica = self._reader(group_id, extractor)
+        return None if replica is None else ActorName(replica.name, self._namespace)
+
+    def _reader(self, group_id: int, extractor: str | None) -> Replica | None:
+        ready = [replica for replica in self._replicas if replica.pids]
+        is_slow = entry_of(extractor or self.section.extractor.name).is_slow
+        return ready[group_id % len(ready)] if ready and is_slow else None
 
     def score(self, group_ref: Any, tally: Tally, label: str, prompt: PromptData | None) -> VoteFuture:
         """Queue a request to score a prompt's completions with the reward functions that need the pseudo-label `label`.
@@ -397,9 +413,12 @@ class VotingService:
         return min(ready, key=lambda replica: len(replica.tickets), default=None)
 
     def _dispatch(self) -> None:
+        most = self.section.service.max_open_groups
         while self._waiting:
-            replica = self._least_busy()
-            if replica is None or len(replica.tickets) >= self.section.service.max_open_groups:
+            replica = self._waiting[0].preferred
+            if replica is None or replica not in self._replicas or len(replica.tickets) >= most:
+                replica = self._least_busy()
+            if replica is None or len(replica.tickets) >= most:
                 return
             ticket = self._waiting.popleft()
             ticket.ref = getattr(replica.actor, ticket.method).remote(*ticket.arguments, **ticket.keywords)

@@ -97,7 +97,7 @@ class TrainingLoop:
             self.checkpoints.protect_from_pruning(step)
         self._earlier_evaluations = closed_files(run_dir.path, Role.EVAL)
         self.guard = GuardActions(
-            config.guard, run_dir.path, branch, self.state.step, self.checkpoints.finish_pending, incarnation
+            config.guard, run_dir.path, branch, self.state.step, self._complete_records, incarnation
         )
         self.reporter = StepReporter(run, self.state, self.guard, self.rollout, tracer)
         cleanup.push(self.reporter.close)
@@ -110,6 +110,8 @@ class TrainingLoop:
         """
         # Empty unless the policy was evaluated at the current step.
         self._eval_metrics: Mapping[str, float] = {}
+        # Whether the audit's scores of that evaluation are still to come. The next step generates meanwhile.
+        self._awaits_grades = False
         self.stop_reason = ""
         """The sign of collapse that ended training early, in a run that then exports its best model."""
         self.time_limit = TimeLimit(config.run.max_hours, run.accountant)
@@ -136,6 +138,7 @@ class TrainingLoop:
             self.run.times.mark(EVALUATION)
             self._apply_guard_actions()
             if self.state.step and self._eval_metrics:  # A checkpoint saved on a signal lacks this evaluation.
+                self._await_grades()
                 self._begin_save()
             while self.state.step < self._last_step:
                 self._wake_samplers_after_save()
@@ -148,11 +151,14 @@ class TrainingLoop:
                 self._evaluate_and_call_back(stepped)
                 self._apply_guard_actions()
                 is_last = self.state.step == self._last_step
+                if is_last:
+                    self._await_grades()
                 if self.actors.cluster.is_learner_draining():
                     self._begin_save()
                     self._finish_save()  # The node may vanish during the next step.
                 elif is_last or self.checkpoints.is_due(self.state.step, self._ranking()):
                     self._begin_save()
+            self._await_grades()
             self._record_time_limit()
             self._check_last_weights()
             self.log.flush()
@@ -210,6 +216,7 @@ class TrainingLoop:
         receipts = tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step + 1}: {len(groups)} groups")
         self.run.handover.to_learner(self.weights, self.run.signals.check)
+        self._finish_evaluation()
         self.can_checkpoint = False
         with self.clock.phase("learn"):
             stats = self._update(TrainingBatch(step=step, branch=self.state.branch, groups=groups, receipts=receipts))
@@ -309,6 +316,8 @@ class TrainingLoop:
         try:
             self.run.signals.check()
             self._evaluate_if_due()
+            if self.run.callbacks.functions:
+                self._await_grades()
         finally:
             self.run.callbacks.call(self.state.branch, self.state.step, {**metrics, **self._eval_metrics})
         self.time_limit.step_seconds = metrics["time/step_seconds"]
@@ -339,9 +348,33 @@ class TrainingLoop:
             recovered = self._recover_evaluation_groups()
             may_stop = bool(self.run.callbacks.functions or self.config.run.max_hours)
             values = self.evaluator.run(step, self.weights.version, recovered, show, may_stop=may_stop)
-        with self.run.accountant.spending(account.EVALUATION):  # The report waits for the audit's scores.
-            self._eval_metrics = self.reporter.report_evaluation(step, values)
+        self._eval_metrics = values | {"guard/score": self.guard.see(step, values)}  # It sees no ground-truth scores.
+        self._awaits_grades = True
+        if self.run.audit is None:
+            self._await_grades()
+        else:
+            self.run.audit.wake()
         self.time_limit.evaluation_seconds = max(self.time_limit.evaluation_seconds, time.monotonic() - began)
+
+    def _await_grades(self) -> None:
+        """Wait for the audit's scores of the current step's evaluation, if they are due, and log its metrics."""
+        if self._awaits_grades:
+            self._awaits_grades = False
+            with self.clock.between("evaluation"), self.run.accountant.spending(account.EVALUATION):
+                self._eval_metrics = self.reporter.report_evaluation(self.state.step, self._eval_metrics)
+
+    def _finish_evaluation(self) -> None:
+        """Take the scores of an evaluation before the update replaces its weights, and save those if they are best."""
+        if self._awaits_grades:
+            with self.clock.paused():
+                self._await_grades()
+                if self.state.step and self.checkpoints.is_among_best(self._ranking()):
+                    self._begin_save()
+
+    def _complete_records(self) -> None:
+        """Complete the last evaluation and the last checkpoint, from which the guard chooses a model."""
+        self._await_grades()
+        self.checkpoints.finish_pending()
 
     def _has_outdated_evaluation(self) -> bool:
         """Return whether a lost attempt has evaluated the current step, at which it may have had other weights."""
@@ -386,6 +419,7 @@ class TrainingLoop:
 
         An incomplete step needs no saving, because its finished completions are already on disk.
         """
+        self._await_grades()
         if self.state.step:
             if self.run.handover.is_needed_to_save and self.actors.pool is not None:
                 self.rollout.flush_finished_groups()
@@ -411,6 +445,8 @@ class TrainingLoop:
     def _ranking(self) -> Mapping[str, float]:
         """Return the metrics of the current step's evaluation, if any, with the value of `checkpoint.best_metric`."""
         metric = self.config.checkpoint.best_metric
+        if self._awaits_grades:
+            return {}
         if not self._eval_metrics or not (metric == "auto" or self.config.selects_model):
             return self._eval_metrics
         score = Candidates.of_run(self.run_dir.path, self.config).score(self.state.step)

@@ -12,7 +12,7 @@ import json
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +119,10 @@ class Checkpoints:
         """
         if self._section.every_steps and step % self._section.every_steps == 0:
             return True
+        return self.is_among_best(values)
+
+    def is_among_best(self, values: Mapping[str, float]) -> bool:
+        """Return whether a checkpoint with these evaluation metrics would be one of the `checkpoint.keep_best` best."""
         return self._best.is_among(values.get(self._section.best_metric))
 
     def save(self, state: LoopState, labels: Mapping[str, Any], values: Mapping[str, float]) -> None:
@@ -126,7 +130,7 @@ class Checkpoints:
 
         The checkpoint is not yet valid when this call returns, because the learner ranks still write its files in the
         background. A later call of `poll` or `finish_pending` completes it. Until then, a resume uses the previous
-        checkpoint.
+        checkpoint. A second call for the same step only ranks the checkpoint by `values`.
 
         Args:
             state: the loop state after `state.step` steps.
@@ -137,10 +141,15 @@ class Checkpoints:
             StorageError, LearnerError: this checkpoint could not be written, or the previous one could not be
                 completed.
         """
+        final, value = self._folder / f"step-{state.step:06d}", values.get(self._section.best_metric)
+        if self._pending is not None and self._pending.final == final:
+            self._pending = replace(self._pending, value=value)
+            return
         self.finish_pending()
-        final = self._folder / f"step-{state.step:06d}"
         if final.exists() and latest_name(self._folder.parent) == final.name:
-            self._best.note(final.name, values.get(self._section.best_metric))
+            self._best.note(final.name, value)
+            if value is not None:
+                self._prune()
             return
         # Free the disk space of partial checkpoints that a killed driver or a failed deletion left behind.
         for leftover in self._folder.glob(".step-*.tmp"):
@@ -157,7 +166,7 @@ class Checkpoints:
             saving = None
             if self._learner is not None:
                 saving = self._learner.save(str(staging_path), {"step": state.step, "version": state.version})
-            self._pending = _PendingCheckpoint(saving, final, state, values.get(self._section.best_metric))
+            self._pending = _PendingCheckpoint(saving, final, state, value)
 
     def poll(self) -> None:
         """Finish the checkpoint that is being saved, if the learner ranks are done writing its files. Otherwise return.

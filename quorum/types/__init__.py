@@ -232,6 +232,13 @@ class SamplingSettings:
     """Special tokens that stay in the completion's text because the answer extractor needs them."""
 
 
+class ActorName(NamedTuple):
+    """The arguments with which `ray.get_actor` finds an actor. They are much cheaper to send than its handle."""
+
+    name: str
+    namespace: str | None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupRequest:
     """A request that asks a sampler for one prompt's completions (a group)."""
@@ -266,6 +273,8 @@ class GroupRequest:
 
     The sampler can then abort the remaining completions. The value is None if this early stopping is off.
     """
+    reader: ActorName | None = None
+    """The voting worker that reads each answer as soon as its completion ends, if the extractor is slow."""
 
     @property
     def drawn(self) -> tuple[int, ...]:

@@ -138,22 +138,26 @@ def in_process_ray(substitutes: dict[type, type]) -> Iterator[list[Actor]]:
     Args:
         substitutes: classes to create instead of the actor classes that the driver names.
     """
-    actors = []
+    actors, named = [], {}
 
     def remote(cls=None, **_):
         if cls is None:
             return remote
 
-        def create(*args, **kwargs):
-            actors.append(Actor(substitutes.get(cls, cls), args, kwargs))
-            return actors[-1]
+        def options(name=None, namespace=None, **_):
+            def create(*args, **kwargs):
+                actor = named[name, namespace] = Actor(substitutes.get(cls, cls), args, kwargs)
+                actors.append(actor)
+                return actor
 
-        factory = SimpleNamespace(remote=create, options=lambda **_: factory)
-        return factory
+            return SimpleNamespace(remote=create, options=options)
+
+        return options()
 
     replaced = {
         "remote": remote,
         "get": _get,
+        "get_actor": lambda name, namespace=None: named[name, namespace],
         "wait": _wait,
         "put": _put,
         "kill": lambda actor, **_: actor.kill(),

@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from quorum.configs.schema import RunConfig
@@ -308,7 +309,13 @@ class RolloutManager:
                 "With voting.batch.max_rounds above 1, a step uses extra prompts to replace those that filters drop. "
                 "Lower run.num_steps or set voting.batch.max_rounds=1."
             )
-        self._actors.pool_of(role).submit(*requests)
+        self._actors.pool_of(role).submit(*map(self._with_reader, requests))
+
+    def _with_reader(self, request: GroupRequest) -> GroupRequest:
+        if request.key.role is Role.TEACHER:
+            return request
+        reader = self._actors.voting.reader_for(request.key.group_id, request.prompt.extractor)
+        return request if reader is None else replace(request, reader=reader)
 
     def _queue_for_log(self, done: FinishedGroup) -> None:
         """Queue a prompt's completions for saving to disk. If the samplers failed to generate them, drop the prompt."""

@@ -118,5 +118,6 @@ class VoteScheduler:
             scores=group.scores,
             prompt=prompt_data(group.prompt, self._config.voting),
             terms=group.stored_terms,
+            group_id=group.key.group_id,
             **options,
         )

@@ -32,6 +32,7 @@ class StepClock:
         self.before = self._between
         """The work between the previous step and this one."""
         self._between = []
+        self._paused_seconds = 0.0
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
@@ -49,6 +50,15 @@ class StepClock:
         yield
         self._between.append(Span(name, began, time.monotonic()))
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave the block out of the current step. Its `between` blocks count as work before this step."""
+        began = time.monotonic()
+        yield
+        self.before += self._between
+        self._between = []
+        self._paused_seconds += time.monotonic() - began
+
     def metrics(self) -> dict[str, float]:
         """Return the `time/` metrics in seconds.
 
@@ -57,7 +67,7 @@ class StepClock:
         seconds = dict.fromkeys((*TIME_PARTS, *(span.name for span in self.before)), 0.0)
         for span in (*self.spans, *self.before):
             seconds[span.name] += span.ended - span.began
-        seconds["step"] = time.monotonic() - self.began
+        seconds["step"] = time.monotonic() - self.began - self._paused_seconds
         seconds["wait"] = seconds["step"] - sum(seconds[name] for name in TIME_PARTS)
         return {f"time/{name}_seconds": value for name, value in seconds.items()}
 

@@ -178,12 +178,11 @@ class StepReporter:
         self._run.accountant.num_gpus = plan.total_gpus
         self._run.accountant.add_step(began, times, num_async_gpus)
 
-    def report_evaluation(self, step: int, values: dict[str, float]) -> dict[str, float]:
-        """Write and display the evaluation at `step`. Return its metrics, with any available ground-truth accuracy."""
-        values["guard/score"] = self._guard.see(step, values)  # The guard must not see ground-truth scores.
-        values = with_audit_scores(self._run, step, self._branch, values)
-        self.write(step, values)
-        return values
+    def report_evaluation(self, step: int, values: Mapping[str, float]) -> dict[str, float]:
+        """Wait for the audit's scores of the evaluation at `step`. Write, display and return them with `values`."""
+        merged = with_audit_scores(self._run, step, self._branch, values)
+        self.write(step, merged)
+        return merged
 
     def write_audited(self, seconds: float = 0.0) -> dict[str, float]:
         """Log the accuracy of finished steps against ground truth, which a background process computes.

@@ -170,10 +170,11 @@ class AuditProcess:
                 return rows[step, *place]
             if has_ended or time.monotonic() > deadline:
                 return None
-            self._wake()
+            self.wake()
             time.sleep(_POLL_SECONDS)
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Make the process look for new groups now."""
         assert self._process.stdin is not None
         with suppress(OSError, ValueError):  # The process has exited or is frozen, or `stop` was called.
             pipe = self._process.stdin.fileno()

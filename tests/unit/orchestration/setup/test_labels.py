@@ -53,6 +53,7 @@ class InProcess:
         scores: Any = None,
         prompt: Any = None,
         terms: Any = (),
+        group_id: int = 0,
     ) -> Tally:
         jury = Jury(provenance, tuple(jury_refs), revealed) if provenance else None
         return asyncio.run(self._phases.tally(group, extractor, jury, scores))

@@ -92,7 +92,7 @@ def make_manager(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManage
             plan=SimpleNamespace(device="cuda"),
             pools=[pool] if pool else [],
             pool_of=lambda role: pool,
-            voting=SimpleNamespace(poll=lambda: None),
+            voting=SimpleNamespace(poll=lambda: None, reader_for=lambda *_: None),
         )
         log = WriteAheadLog(SimpleNamespace(append_all=append), 1)
         manager = RolloutManager(config, actors, log, lambda: None)  # type: ignore[arg-type]
