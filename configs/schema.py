@@ -197,11 +197,19 @@ class CheckpointSection(Section):
     """Save a checkpoint every N steps. 0 saves only at the end and when the run is stopped by a signal. If unset, a
     run of fewer than 100 steps saves halfway, but not before step 10.
     """
+    every_minutes: Annotated[float, Field(ge=0, le=1_000_000)] = 60.0
+    """Also save a checkpoint whenever the last one would be older than this after the next step. The guard never rolls
+    back to such a checkpoint. 0 turns this off. If it is unset and `every_steps` is set, it is 0.
+    """
     keep: PositiveInt = 2
     """Number of most recent checkpoints to keep. If it is unset and the disk has no space for two, one is kept."""
     keep_best: NonNegativeInt = 0
     """Number of best checkpoints to keep, ranked by `best_metric`, in addition to the most recent ones. Whenever an
     evaluation result is among the best, a checkpoint is saved immediately. If unset, a run that selects keeps 1.
+    """
+    max_models_gb: Annotated[float, Field(ge=0, le=1_000_000)] = 100.0
+    """Disk space for `models/`, which has each evaluated model as a Hugging Face directory. Beyond it, the oldest are
+    deleted, but the best and the last always remain. If it is unset and the disk has too little space, it is 0.
     """
     best_metric: Literal[
         "auto",
@@ -218,7 +226,7 @@ class CheckpointSection(Section):
     unset, a self-rewarded run takes `auto`, and any other run `eval/average_accuracy`.
     """
     export: Literal["last", "best"] = "last"
-    """The model that the run writes to `model/`. `best` ranks the base model and the evaluated checkpoints by
+    """The model that the run writes to `model/`. `best` ranks the base model and the evaluated models by
     `best_metric`. With `best`, the guard's `stop` action also exports the model, and the run ends with exit code 0. If
     unset, a run with at least 10 held-out prompts takes `best`. Set `last` to neither stop nor select.
     """

@@ -1,4 +1,4 @@
-"""Saves a run's prompt format with an exported model: the chat template, the generation settings and the model card."""
+"""Saves a run's prompt format with an exported model: the chat template and the generation settings."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from quorum.configs.sections import changed
 from quorum.text.tokenizer import PLAIN_MARKER
 
 from .ground_truth.answer_forms import MARKS, compatible_suffix
-from .model_card import build_card, sampling_options
+from .model_card import sampling_options
 from .model_files import load_tokenizer
 from .prompts.preview import PromptSample, model_eos_ids
 from .prompts.render import EXPORT_MARKER, Instructions, Prefill, Renderer, embedded, leading_text
 from .prompts.shared_format import SharedFormat
 
+FORMAT_FILES = ("chat_template.jinja", "additional_chat_templates/*.jinja", "generation_config.json")
+"""The patterns of the files that `write_prompt_format` writes."""
 _TURNS = """\
 {{%- set asked = namespace(turns=[], last=-1, adds_suffix=add_prompt_suffix | default(true)) -%}}
 {{%- if {system} and add_system_prompt | default(true) and messages[0]['role'] != 'system' -%}}
@@ -77,27 +79,16 @@ def has_training_template(model: str) -> bool:
 
 
 def write_prompt_format(
-    directory: Path,
-    config: RunConfig,
-    path: Path | None = None,
-    extractor: str | None = None,
-    method: str | None = "",
-    *,
-    sample: PromptSample | None = None,
-    max_context: int | None = None,
+    directory: Path, config: RunConfig, extractor: str | None = None, *, sample: PromptSample | None = None
 ) -> None:
-    """Write the chat template, generation settings and model card of an export, so that it answers as in training.
+    """Write the chat template and the generation settings of an export, so that it answers as in training.
 
     Args:
-        directory: The directory that holds the exported model now.
+        directory: The directory that holds the exported model.
         config: The configuration of the run that trained the model.
-        path: The model's final location, whose last part the model card shows. None uses `directory`.
         extractor: Name of the run's answer extractor. If given, the template avoids asking for a second answer format
             in a prompt that already asks for one.
-        method: The words with which the model card says how the model was trained, such as "on ground-truth answers".
-            None means that the export is the base model.
         sample: The run's first training prompt, with the format that all share. None takes the settings' format alone.
-        max_context: The longest context in tokens with which vLLM serves the trained model, if there is a limit.
 
     Raises:
         DataError: The tokenizer or chat template cannot be read.
@@ -110,9 +101,6 @@ def write_prompt_format(
         for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
             named = _build_export_template(tokenizer, config.data, extractor, shared, file.read_text(encoding="utf-8"))
             file.write_text(named or template, encoding="utf-8")
-    example = (sample.outline or "...") if sample and not shared.is_complete else None
-    card = build_card(config, (path or directory).name, method, example, max_context)
-    (directory / "README.md").write_text(card, encoding="utf-8")
     _write_generation_config(directory, config, tokenizer)
 
 

@@ -12,7 +12,9 @@ from typing import Any
 
 from quorum.configs.schema import DataSection, RolloutSection, RunConfig
 
+from .prompts.preview import PromptSample
 from .prompts.render import Instructions
+from .prompts.shared_format import SharedFormat
 
 _MAX_STOP_STRINGS = 4
 """The number of stop strings that vLLM accepts in a request by default."""
@@ -73,17 +75,21 @@ def sampling_options(rollout: RolloutSection) -> dict[str, float]:
     return options | ({"min_p": rollout.min_p} if rollout.min_p else {})
 
 
-def build_card(config: RunConfig, name: str, method: str | None, example: str | None, max_context: int | None) -> str:
+def build_card(
+    config: RunConfig, name: str, method: str | None, sample: PromptSample | None, max_context: int | None
+) -> str:
     """Return the model card.
 
     Args:
         config: The configuration of the run.
         name: The name of the model's directory.
         method: The words that say how the model was trained, or None if it is the base model.
-        example: The outline of a training prompt, or None if the chat template turns a question into the run's prompt.
+        sample: The run's first training prompt. The card shows its outline if the chat template cannot rebuild it.
         max_context: The context length in tokens above which vLLM would serve another model, if there is one.
     """
     model, rollout = config.model, config.rollout
+    is_rebuilt = sample is None or (sample.shared_format or SharedFormat()).is_complete
+    example = None if sample is None or is_rebuilt else sample.outline or "..."
     is_hub_name = _is_hub_name(model.path)
     request: dict[str, Any] = {"messages": [{"role": "user", "content": "..."}], **sampling_options(rollout)}
     options: dict[str, Any] = {"do_sample": True, **sampling_options(rollout)}

@@ -27,6 +27,8 @@ BASE_HASH = "base_weights_hash"
 OLDER = "To resume from an older checkpoint, write its name into checkpoints/latest."
 ALMOST_FULL_BYTES = 1 << 22
 """A failed write is attributed to a full disk if fewer than this many bytes are free."""
+XXH3 = "xxh3:"
+"""The prefix of a 128-bit XXH3 checksum, which the large files get. A hash without a prefix is BLAKE2b."""
 _RUST_OS_ERROR = re.compile(r"\(os error (\d+)\)")
 
 
@@ -77,6 +79,16 @@ def hash_file(path: Path) -> str:
     with path.open("rb") as file:
         os.fsync(file.fileno())
         return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
+
+
+def has_hash(path: Path, expected: str) -> bool:
+    """Return whether a file has the hash `expected` from a learner's manifest."""
+    if not expected.startswith(XXH3):
+        return hash_file(path) == expected
+    import xxhash
+
+    with path.open("rb") as file:
+        return XXH3 + hashlib.file_digest(file, xxhash.xxh3_128).hexdigest() == expected  # type: ignore[arg-type]
 
 
 def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mapping[str, Any]) -> Path:
@@ -138,5 +150,5 @@ def verify_share(path: Path, manifest: Mapping[str, Any], rank: int, world_size:
         file = path / DIRECTORY / name
         if not file.is_file():
             raise LearnerError(f"Checkpoint file {file} is missing. {OLDER}")
-        if hash_file(file) != manifest["files"][name]:
+        if not has_hash(file, manifest["files"][name]):
             raise LearnerError(f"Checkpoint file {file} is damaged: its hash does not match the manifest. {OLDER}")

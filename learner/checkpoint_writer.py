@@ -7,19 +7,24 @@ tensors, which a colocated rank may move off the GPU before the write ends.
 from __future__ import annotations
 
 import io
+import os
 import pickle
 import socket
+import threading
 import zlib
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 import torch.distributed as dist
+import xxhash
 from torch import Tensor
+from torch.utils.serialization import config as serialization
 
 from quorum.host.machine import memory_bytes
 
-from .checkpoint import hash_file
+from .checkpoint import XXH3
+from .host_memory import HostMemory
 
 MEMORY_SHARE = 0.5
 """The fraction of a node's available memory that the copies of all its ranks may take."""
@@ -37,27 +42,57 @@ def copy_budget(device: str) -> float:
 class CheckpointWriter:
     """Writes one rank's files of one checkpoint, in the format of `torch.save`."""
 
-    def __init__(self, budget_bytes: float) -> None:
+    def __init__(self, budget_bytes: float, memory: HostMemory | None = None) -> None:
+        """Prepare a checkpoint whose copies take at most `budget_bytes` of `memory`."""
         self._budget_bytes = budget_bytes
-        self._paths: list[Path] = []
+        self._memory = memory or HostMemory()
+        self._hashes: dict[Path, str] = {}
         self._copies: dict[Path, Any] = {}
+        self._writing = threading.Lock()
         self.copied_bytes = 0
 
     def save(self, state_dict: Any, path: str | Path) -> None:
         """Copy a file's content for `finish` to write. If the copy would exceed the budget, write the file now."""
-        self._paths.append(Path(path))
         state = _SplitState(state_dict)
         if self.copied_bytes + state.num_bytes > self._budget_bytes:
-            torch.save(state_dict, path)
+            self._hashes[Path(path)] = _write(state_dict, Path(path))
         else:
-            self._copies[Path(path)] = state.copy_to_host()
+            self._copies[Path(path)] = state.copy_to(self._memory)
             self.copied_bytes += state.num_bytes
 
     def finish(self) -> dict[Path, str]:
-        """Write and release the copies, flush all files to disk, and return their hashes."""
-        for path in list(self._copies):
-            torch.save(self._copies.pop(path), path)
-        return {path: hash_file(path) for path in self._paths}
+        """Write and release the copies, flush all files to disk, and return their hashes. Any thread may call this."""
+        with self._writing:
+            for path in list(self._copies):
+                self._hashes[path] = _write(self._copies[path], path)
+                del self._copies[path]
+                if not self._copies:
+                    self._memory.release()
+            for path in self._hashes:
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+        return self._hashes
+
+
+def _write(state: Any, path: Path) -> str:
+    """Write `state` as `torch.save` does, and return the file's checksum. That replaces the slower CRCs of the zip."""
+    with path.open("wb") as file, serialization.patch("save.compute_crc32", False):
+        hashing = _HashingFile(file)
+        torch.save(state, hashing)  # type: ignore[arg-type]
+    return XXH3 + hashing.digest.hexdigest()
+
+
+class _HashingFile:
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self.digest = xxhash.xxh3_128()
+
+    def write(self, data: memoryview) -> int:
+        self.digest.update(data)
+        return self._file.write(data)
+
+    def flush(self) -> None:
+        self._file.flush()
 
 
 class _SplitState(pickle.Pickler):
@@ -68,7 +103,7 @@ class _SplitState(pickle.Pickler):
         self._tensors: list[Tensor] = []
         super().__init__(self._pickled)
         self.dump(state)
-        self._storages = {tensor.untyped_storage() for tensor in self._tensors}
+        self._storages = list(dict.fromkeys(tensor.untyped_storage() for tensor in self._tensors))
         self.num_bytes = sum(storage.nbytes() for storage in self._storages)
 
     def persistent_id(self, value: Any) -> int | None:
@@ -77,9 +112,10 @@ class _SplitState(pickle.Pickler):
         self._tensors.append(value)
         return len(self._tensors) - 1
 
-    def copy_to_host(self) -> Any:
+    def copy_to(self, memory: HostMemory) -> Any:
         """Return a deep copy of the state. Tensors that share memory, such as tied weights, share it in the copy."""
-        copies = {storage: torch.UntypedStorage(storage.nbytes()).copy_(storage) for storage in self._storages}
+        pairs = zip(self._storages, memory.take([storage.nbytes() for storage in self._storages]), strict=True)
+        copies = {storage: block.untyped_storage().copy_(storage) for storage, block in pairs}
         tensors = [
             torch.empty(0, dtype=one.dtype).set_(
                 copies[one.untyped_storage()], one.storage_offset(), one.shape, one.stride()

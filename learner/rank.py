@@ -1,9 +1,10 @@
 """One learner rank: a Ray actor that holds a ZeRO shard of the policy.
 
-The actor has three Ray concurrency groups, so that some calls can run while it trains:
+The actor has four Ray concurrency groups, so that some calls can run while it trains:
 
 - The default group trains, sends weights, and saves and loads checkpoints.
 - The "storage" group writes and hashes the files of the last checkpoint.
+- The "export" group writes the last exported model.
 - The "probe" group answers the driver's requests for progress.
 """
 
@@ -22,7 +23,15 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, WeightSyncError
 from quorum.host.gpu_environment import use_assigned_gpus
-from quorum.host.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
+from quorum.host.machine import (
+    FRESH_MEMORY,
+    count_reads,
+    enable_thread_spinning,
+    gc_paused,
+    interface_of,
+    memory_bytes,
+    trim_heap,
+)
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
 from quorum.text.tokenizer import open_tokenizer
@@ -46,13 +55,16 @@ from .micro_batches import micro_batch_tokens
 from .sync.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 
 if TYPE_CHECKING:
+    from .checkpoint_writer import CheckpointWriter
+    from .host_memory import HostMemory
     from .memory import CpuOffloader, Recomputation
+    from .model_writer import ModelWriter
     from .models import LearnerModels
 
 WeightsOf = Literal["policy", "average"]
 """Selects which weights the learner sends to samplers: the policy's, or an exponential moving average of them."""
 
-CONCURRENCY_GROUPS = {"probe": 1, "storage": 1}
+CONCURRENCY_GROUPS = {"probe": 1, "storage": 1, "export": 1}
 """The actor's additional Ray concurrency groups, with their thread counts."""
 PROFILED_MICRO_BATCHES = 4
 """A profile covers this many of a step's last micro-batches, and the optimizer step after them."""
@@ -116,6 +128,9 @@ class Rank:
 
     _models: LearnerModels
     _profile: Profile | None = None
+    _writer: CheckpointWriter | None = None
+    _checkpoint_memory: HostMemory | None = None
+    _model_writer: ModelWriter | None = None
 
     def __init__(self, settings: RankSettings) -> None:
         self.settings = settings
@@ -476,6 +491,7 @@ class Rank:
             StorageError: writing failed.
         """
         from .checkpoint_writer import CheckpointWriter, copy_budget
+        from .host_memory import HostMemory
 
         staged, updater = staging_directory(Path(path)), self._updater
         counted = {
@@ -484,7 +500,8 @@ class Rank:
             "rate_factor": updater.rate_factor,
         }
         self._restore_offloaded()
-        self._writer = CheckpointWriter(copy_budget(self.settings.device))
+        self._checkpoint_memory = self._checkpoint_memory or HostMemory()
+        self._writer = CheckpointWriter(copy_budget(self.settings.device), self._checkpoint_memory)
         with weight_write_errors(staged):
             base_hash = self._models.save(self._writer, staged, {"client_state": client_state, **counted})
         trim_heap_if_short(self.settings.device)
@@ -503,10 +520,9 @@ class Rank:
     def write_saved(self, path: str) -> dict[str, str]:
         """Write the files that `save` captured, and return their hashes. Training may run meanwhile."""
         staged = staging_directory(Path(path))
+        assert self._writer is not None, "`save` comes first."
         with weight_write_errors(staged):
             hashes = self._writer.finish()
-        if self._writer.copied_bytes:
-            trim_heap()  # The allocator would keep the copies' memory, which would shrink the next budget.
         return {str(file.relative_to(staged)): value for file, value in hashes.items()}
 
     def load(self, path: str) -> dict[str, Any]:
@@ -539,21 +555,31 @@ class Rank:
         self._report("loaded")
         return dict(state["client_state"])
 
-    def export(self, path: str) -> None:
-        """Write the policy as a Hugging Face directory. This is a collective call in which only rank 0 writes.
+    def begin_export(self, path: str) -> int:
+        """Capture the policy for `finish_export`, and return its size in bytes. This is a collective call."""
+        from .checkpoint_writer import MEMORY_SHARE
+        from .model_writer import ModelWriter
 
-        LoRA adapters are merged into the weights and also saved separately.
-        """
-        from .model.lora import collect_adapter
-        from .sync.export import collect_state, write_model
-
-        config, keep = self.settings.config, self.settings.rank == 0
-        state = collect_state(self._model, self._engine, config.rollout.dtype, keep=keep)
-        adapter = collect_adapter(self._model, self._engine, config.rollout.dtype, keep=keep)
-        if keep:
-            with reading_cache(config.model.path, config.model.revision):
-                write_model(self._model, state, config.model, config.rollout.dtype, Path(path), adapter)
+        config, writes = self.settings.config, self.settings.rank == 0
+        self._model_writer = self._model_writer or ModelWriter(self._model, self._engine, config, writes=writes)
+        _, available = memory_bytes()
+        if self._writer is not None and self._model_writer.num_bytes > MEMORY_SHARE * available:
+            with weight_write_errors(Path(path)):
+                self._writer.finish()  # The host has no room for the copies of a checkpoint and a model together.
+        self._model_writer.capture()
+        self._empty_cache_if_colocated()
         self._report("exported")
+        return self._model_writer.num_bytes
+
+    def finish_export(self, path: str) -> None:
+        """Write the captured policy as a Hugging Face directory, if this is rank 0. Training may run meanwhile."""
+        assert self._model_writer is not None, "`begin_export` comes first."
+        self._model_writer.write(Path(path))
+
+    def export(self, path: str) -> None:
+        """Write the policy as a Hugging Face directory, and wait for the files. This is a collective call."""
+        self.begin_export(path)
+        self.finish_export(path)
 
     def stop(self) -> None:
         """Leave all process groups, so that the other ranks' collectives fail instead of hanging."""

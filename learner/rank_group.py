@@ -84,6 +84,15 @@ class PendingSave(NamedTuple):
     """
 
 
+class PendingExport(NamedTuple):
+    """A model that the ranks have captured, and that rank 0 is writing in the background."""
+
+    path: str
+    num_bytes: int
+    written: list[Any]
+    """One Ray future per rank."""
+
+
 class LearnerRanks:
     """The driver's handle to all learner ranks. Create it with `start`."""
 
@@ -417,6 +426,24 @@ class LearnerRanks:
     def export(self, path: str) -> None:
         """Write the policy as a Hugging Face directory with its tokenizer, in the samplers' precision."""
         self._call_all("export", path, limit=self._storing(growing=path))
+
+    def begin_export(self, path: str) -> PendingExport:
+        """Have the ranks capture the policy for an `export`, and return once they can resume training."""
+        limit = self._storing(growing=str(self.config.run_path / "checkpoints"))  # A rank may wait for a checkpoint.
+        num_bytes = self._call_all("begin_export", path, limit=limit)[0]
+        written = [one.finish_export.options(concurrency_group="export").remote(path) for one in self.actors]
+        return PendingExport(path, num_bytes, written)
+
+    def has_exported(self, export: PendingExport) -> bool:
+        """Return whether the model's files are written, so that `finish_export` will not block."""
+        import ray
+
+        return not ray.wait(export.written, num_returns=len(export.written), timeout=0)[1]
+
+    def finish_export(self, export: PendingExport) -> None:
+        """Wait for the files of the model that `begin_export` captured. Raise LearnerError or StorageError."""
+        flush_seconds = export.num_bytes / MIN_DISK_BYTES_PER_SECOND
+        self._collect(export.written, "the writing of a model", self._storing(flush_seconds, growing=export.path))
 
     def stop(self, timeout: float | None = None) -> None:
         """Ask all ranks to stop, then kill them. Wait at most `timeout` seconds in total for them to exit."""

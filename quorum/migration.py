@@ -45,6 +45,8 @@ ADDED_SETTINGS: dict[str, Any] = {
     "run.num_epochs": None,
     "run.max_hours": None,
     "run.copy_to": "",
+    "checkpoint.every_minutes": 0.0,
+    "checkpoint.max_models_gb": 0.0,
     "run.baseline_dir": "",
     "run.safe_mode": "auto",
     **{f"data.train.*.{name}": value for name, value in _ADDED_TO_SOURCES.items()},

@@ -145,7 +145,7 @@ FAULTS = (
     Fault(
         "a damaged checkpoint is loaded",
         "learner/checkpoint.py",
-        'if hash_file(file) != manifest["files"][name]:',
+        'if not has_hash(file, manifest["files"][name]):',
         'if not hash_file(file) and manifest["files"][name]:',
         f"{_INTEGRATION}/main_paths/test_relayout.py::test_a_wrong_byte_in_any_file_is_noticed",
     ),

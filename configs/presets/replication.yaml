@@ -24,6 +24,6 @@ learner:
   skip: {zero_gradient: false, min_sample: 64}
 sync: {bucket_mib: 256}
 evaluation: {data: [], every_steps: 0, max_prompts: 0, completions_per_prompt: 16}
-checkpoint: {export: last, every_steps: 50, keep_best: 0, best_metric: eval/health}
+checkpoint: {export: last, every_steps: 50, every_minutes: 0, keep_best: 0, best_metric: eval/health}
 guard: {on_alarm: [], patience_steps: 20}
 cluster: {kv_cache_gib: 1.0}

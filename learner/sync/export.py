@@ -29,6 +29,7 @@ from quorum.text.tokenizer import find_model_file, open_tokenizer
 from quorum.utils.storage import remove_directory
 
 from ..checkpoint import temporary_path, weight_write_errors
+from ..host_memory import HostMemory
 from ..model.lora import Weight, base_name, name_of, published_weights, write_adapter
 from ..model.sampler_parity import PHIMOE_NAME
 from ..zero import ZeroEngine, shape_of
@@ -294,14 +295,25 @@ _MTP_COUNTS = ("num_nextn_predict_layers", "num_mtp_layers", "num_mtp_modules", 
 _MTP_WEIGHT = re.compile("mtp|nextn|eh_proj")
 
 
-def collect_state(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
+def collect_state(
+    model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool, memory: HostMemory | None = None
+) -> dict[str, Tensor]:
     """Return the model's weights on the CPU, with the names and shapes that a Hugging Face checkpoint uses.
 
     Under ZeRO-3, all ranks must call this together to gather the shards. Ranks that do not need the result pass
-    `keep=False` and get an empty dictionary.
+    `keep=False` and get an empty dictionary. The tensors lie in `memory`, if that is given.
     """
-    read = read_parts(published_parts(model, dtype), engine, GATHER_BYTES)
-    return {name: tensor.to("cpu", copy=True) for name, tensor in read if keep}
+    parts = published_parts(model, dtype)
+    state = _empty_state([meta for part in parts for meta in part.tensors], memory or HostMemory()) if keep else {}
+    for name, tensor in read_parts(parts, engine, GATHER_BYTES):
+        if keep:
+            state[name].copy_(tensor)
+    return state
+
+
+def _empty_state(metas: Sequence[TensorMeta], memory: HostMemory) -> dict[str, Tensor]:
+    pairs = zip(metas, memory.take([meta.num_bytes for meta in metas]), strict=True)
+    return {meta.name: block.view(getattr(torch, meta.dtype)).view(meta.shape) for meta, block in pairs}
 
 
 def write_model(

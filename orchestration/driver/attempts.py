@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
@@ -131,6 +131,8 @@ class Attempts:
                 raise
             except QuorumError:
                 loop.checkpoints.finish_pending_after_failure(wait=True)
+                with suppress(QuorumError):  # The caller reports the original failure instead.
+                    loop.models.finish()
                 raise
 
     def _start(self, checkpoint: Path | None) -> Run:
@@ -166,7 +168,7 @@ class Attempts:
         self.run_dir.begin_branch(GuardRecord(self.run_dir.path).branch)
         self.settings.refresh()
 
-    def load_for_export(self, loop: TrainingLoop, step: int) -> None:
+    def replace_learner(self, loop: TrainingLoop, step: int) -> None:
         """Replace the finished `loop`'s learner by one with the weights after `step` steps. 0 is the base model."""
         loop.weights.finish_joining()
         self.run_dir.begin_incarnation()  # New ranks need a new namespace.

@@ -13,7 +13,7 @@ from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import changed
 from quorum.data.exported_format import write_prompt_format
-from quorum.data.model_card import public_name
+from quorum.data.model_card import build_card, public_name
 from quorum.data.model_files import check_model_dir, load_tokenizer
 from quorum.data.prompts.preview import PromptSample, preview_first_prompt
 from quorum.data.prompts.shared_format import SharedFormat
@@ -29,7 +29,7 @@ from ..cluster.stored_address import with_reachable_cluster
 from ..config_loader import registries
 from ..guard.selection import Candidates
 from ..planning.shape import read_model_config
-from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
+from ..records.checkpoint import checkpoint_of_step, checkpoint_steps, latest_checkpoint
 from ..records.checkpoint_files import being_read
 from ..records.evaluation_identity import attempts_with_other_passes
 from ..records.export_evidence import had_no_gradient, verification_line
@@ -37,6 +37,7 @@ from ..records.fork_record import read_fork
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import needs_reference
 from ..records.model_folder import FOLDER, has_model, install_model
+from ..records.model_history import copy_model, model_path, model_steps
 from ..records.run_config import stored_config
 from ..records.run_dir import SAMPLE_FILE, resolve_run
 from ..records.run_reader import RunReader
@@ -56,7 +57,7 @@ def select_model(run_path: Path, config: RunConfig, exported: int = 0) -> Select
     """
     if not config.selects_model:
         return None
-    selection = Candidates.of_run(run_path, config).select([exported, *checkpoint_steps(run_path)])
+    selection = Candidates.of_run(run_path, config).select([exported, *saved_steps(run_path)])
     if selection is None and needs_reference(config.checkpoint.best_metric):
         _LOG.info("No saved model was scored against enough held-out answers, so the last model is exported.")
     elif selection is None:
@@ -65,6 +66,11 @@ def select_model(run_path: Path, config: RunConfig, exported: int = 0) -> Select
             "weights are exported. Check them with `quorum eval` before you use them."
         )
     return selection
+
+
+def saved_steps(run_path: Path) -> list[int]:
+    """Return the steps that have a folder in `models/` or a checkpoint, in ascending order."""
+    return sorted({*model_steps(run_path), *checkpoint_steps(run_path)})
 
 
 def exported_step(run_path: Path) -> int:
@@ -78,9 +84,11 @@ def exported_step(run_path: Path) -> int:
 
 
 def write_model(
-    learner: LearnerRanks, run_path: Path, config: RunConfig, step: int, *, is_selected: bool = False
+    learner: LearnerRanks | None, run_path: Path, config: RunConfig, step: int, *, is_selected: bool = False
 ) -> None:
     """Write the policy, which `step` steps have trained, to the run's `model/`, in place of any earlier export.
+
+    The weights come from the step's folder in `models/`. Without one, `learner` must hold them.
 
     Raises:
         LearnerError, StorageError: the model could not be written.
@@ -94,7 +102,7 @@ def write_model(
 
 
 def _write_new_directory(
-    learner: LearnerRanks, final: Path, config: RunConfig, step: int, *, is_selected: bool = False
+    learner: LearnerRanks | None, final: Path, config: RunConfig, step: int, *, is_selected: bool = False
 ) -> None:
     """Write the model of `step` to `final`. Raise ConfigError if another program has filled that path meanwhile."""
     with storage_errors(final), staging_beside(final) as staging:
@@ -114,17 +122,32 @@ def _refuse_existing(final: Path) -> None:
 
 
 def _write_files(
-    learner: LearnerRanks, staged: Path, final: Path, config: RunConfig, step: int, *, is_selected: bool
+    learner: LearnerRanks | None, staged: Path, final: Path, config: RunConfig, step: int, *, is_selected: bool
 ) -> None:
     """Write the weights, the prompt format and the model card to `staged`, for a model that will be at `final`."""
-    learner.export(str(staged))
+    if (stored := model_path(config.run_path, step)).is_dir():
+        copy_model(stored, staged)
+    else:
+        assert learner is not None, f"Step {step} has no model folder, so it needs a learner."
+        learner.export(str(staged))
+        write_format(staged, config)
+    write_card(staged, final, config, step, is_selected=is_selected)
+    with open(staged / "README.md", "a", encoding="utf-8") as card:
+        card.write(verification_line(RunReader(config.run_path), step))
+
+
+def write_format(staged: Path, config: RunConfig) -> None:
+    """Give the model in `staged` the run's chat template and generation settings."""
+    write_prompt_format(staged, config, config.voting.extractor.name, sample=training_sample(config))
+
+
+def write_card(staged: Path, final: Path, config: RunConfig, step: int, *, is_selected: bool = False) -> None:
+    """Write the card of the model after `step` steps to `staged`. Its examples name the folder `final`."""
     run = RunReader(config.run_path)
     is_trained = step > 0 and not had_no_gradient(run, step)
     method = describe_run(run.path, config, name_of=public_name) if is_trained else None
-    extractor = config.voting.extractor.name
-    sample = training_sample(config)
-    write_prompt_format(staged, config, final, extractor, method, sample=sample, max_context=_max_context(config))
-    with open(staged / "README.md", "a", encoding="utf-8") as card:
+    with open(staged / "README.md", "w", encoding="utf-8") as card:
+        card.write(build_card(config, final.name, method, training_sample(config), _max_context(config)))
         card.write(describe_rewards(config.voting) if is_trained else "")
         if (fork := read_fork(config.run_path)) is not None:
             card.write(f"\n## Parent run\n\n{fork.describe(Path(fork.parent).name)}\n")
@@ -135,7 +158,6 @@ def _write_files(
         card.write(f"\n## Selection\n\nThis directory holds {weights}{rank}.\n")
         if is_selected and 0 < step <= run.start_step:
             card.write("The parent run has trained these weights, and the fork has not improved on them.\n")
-        card.write(verification_line(run, step))
 
 
 def training_sample(config: RunConfig) -> PromptSample | None:
@@ -171,17 +193,17 @@ def describe_rewards(section: VotingSection) -> str:
     return "\n".join(["", "## Rewards", "", *lines]) if lines else ""
 
 
-def export(run: str, out: str | Path, *, step: int | None = None, overrides: Sequence[str] = ()) -> LoopState:
-    """Export a checkpoint of a run as a Hugging Face model directory. This starts the learner but no samplers.
+def export(run: str, out: str | Path, *, step: int | None = None, overrides: Sequence[str] = ()) -> int:
+    """Export one of a run's models as a Hugging Face directory. A step without a model folder starts the learner.
 
     Args:
         run: the run's directory or name.
         out: the directory to create.
-        step: the step of the checkpoint. None selects the latest one, or the best model if `checkpoint.export=best`.
+        step: the model's step. None selects the latest checkpoint, or the best model if `checkpoint.export=best`.
         overrides: settings in the form `section.field=value` that do not affect results, such as where the ranks run.
 
     Returns:
-        The training loop's state in that checkpoint.
+        The step of the exported model.
 
     Raises:
         ConfigError, DataError: `out` already exists, the checkpoint is missing or damaged, or the run's base model
@@ -193,18 +215,31 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     final = Path(out).absolute()
     config = changed(stored_config(path, overrides, registries()), {"run.dir": str(path)})
     _refuse_existing(final)
-    selection = select_model(path, config) if step is None and checkpoint_steps(path) else None
+    selection = select_model(path, config) if step is None and saved_steps(path) else None
     if step is None and config.selects_model and _has_lost_its_curve(path, config):
         raise DataError(
             f"A resume of {path} changed its evaluation and ended before it had evaluated a model, so none can be "
             "selected. Resume the run again, or name a checkpoint with --step."
         )
+    if step is None and selection is None and checkpoint_steps(path):
+        step = checkpoint_steps(path)[-1]
     if selection is not None:
         _warn_of_newer_checkpoint(path, selection)
-    is_base = selection is not None and selection.step == 0
-    if selection is not None and not is_base:
         step = selection.step
-    found = latest_checkpoint(path) if step is None else checkpoint_of_step(path, step)
+    if step in model_steps(path):
+        with storage_errors(final):
+            final.parent.mkdir(parents=True, exist_ok=True)
+        _write_new_directory(None, final, config, step, is_selected=selection is not None)
+        return step
+    return _export_checkpoint(config, final, step, overrides, is_selected=selection is not None)
+
+
+def _export_checkpoint(
+    config: RunConfig, final: Path, step: int | None, overrides: Sequence[str], *, is_selected: bool
+) -> int:
+    """Start a learner and export the checkpoint of `step`. None is the latest one, and a selected 0 the base model."""
+    path, is_base = config.run_path, is_selected and step == 0
+    found = latest_checkpoint(path) if step is None or is_base else checkpoint_of_step(path, step)
     if found is None:
         raise DataError(f"Run {path} has no checkpoint yet. Wait for the first one (see checkpoint.every_steps).")
     checkpoint, state = found
@@ -217,10 +252,9 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         with StopSignals(), reservation as open_learner, open_learner() as learner:
             if not is_base:
                 learner.load(str(checkpoint))
-            _write_new_directory(
-                learner, final, config, 0 if is_base else state.step, is_selected=selection is not None
-            )
-    return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
+            step = 0 if is_base else state.step
+            _write_new_directory(learner, final, config, step, is_selected=is_selected)
+    return step
 
 
 def _has_lost_its_curve(run_path: Path, config: RunConfig) -> bool:
@@ -237,9 +271,9 @@ def _check_base(config: RunConfig, run_path: Path, *, is_exported: bool) -> None
 
 
 def _warn_of_newer_checkpoint(run_path: Path, selection: Selection) -> None:
-    newest = checkpoint_steps(run_path)[-1]
+    newest = max(checkpoint_steps(run_path), default=0)
     if newest > selection.step:
-        best = f"the checkpoint of step {selection.step}" if selection.step else "the untrained base model"
+        best = f"the model of step {selection.step}" if selection.step else "the untrained base model"
         reason = "was not selected" if newest in selection.candidates else "has not been evaluated"
         _LOG.warning(
             f"Exporting {best}, which is the run's best evaluated model. The newer checkpoint of step {newest} "

@@ -18,7 +18,7 @@ from quorum.learner.batching import StepFactors
 from quorum.utils.terminal import shell_quote
 
 from ..guard.guard import Drift, DriftOptions, Guard, Rows, Verdict, health_of_run, rows_of_run
-from ..records.checkpoint import checkpoint_steps, roll_back_checkpoints
+from ..records.checkpoint import roll_back_checkpoints, rollback_steps
 from ..records.fork_record import origin_step
 from ..records.guard_record import GuardRecord, Intervention
 from ..records.jsonl import is_evaluation
@@ -290,7 +290,7 @@ class GuardActions:
         self._finish_checkpoint()
         health = health_of_run(self._run_path, self._branch)
         origin = origin_step(self._run_path)
-        kept = [origin, *(one for one in checkpoint_steps(self._run_path) if one < step)]
+        kept = [origin, *(one for one in rollback_steps(self._run_path) if one < step)]
         if not health:
             return max(one for one in kept if one <= max(verdict.healthy_until, origin))
 

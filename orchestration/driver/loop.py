@@ -37,6 +37,7 @@ from .evaluation import Evaluator
 from .groups.batches import Batches
 from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unread
 from .guard_actions import GuardActions
+from .history_writer import HistoryWriter
 from .pilot import is_pilot_due, run_pilot
 from .recovery import FIRST_STEPS, Phase
 from .reporting.step_report import StepReporter
@@ -92,7 +93,8 @@ class TrainingLoop:
             context=run.checked.model.max_positions,
         )
         # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
-        self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, actors.learner)
+        self.models = HistoryWriter(run_dir.path, actors.learner, self.state.step)
+        self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, actors.learner, self.models.finish_before)
         for step in reference_steps(run_dir.path) if prompts or "rollback" in config.guard.actions else ():
             self.checkpoints.protect_from_pruning(step)
         self._earlier_evaluations = closed_files(run_dir.path, Role.EVAL)
@@ -147,20 +149,14 @@ class TrainingLoop:
                     self._record_startup_times(has_updated=stepped["learn/num_updates"] > 0)
                 if self.state.step == self._first_step + FIRST_STEPS:
                     self.run.phase = Phase.LATER
-                self.checkpoints.poll()
+                self._poll_saves()
                 self._evaluate_and_call_back(stepped)
                 self._apply_guard_actions()
-                is_last = self.state.step == self._last_step
-                if is_last:
-                    self._await_grades()
-                if self.actors.cluster.is_learner_draining():
-                    self._begin_save()
-                    self._finish_save()  # The node may vanish during the next step.
-                elif is_last or self.checkpoints.is_due(self.state.step, self._ranking()):
-                    self._begin_save()
+                self._save_if_due()
             self._await_grades()
             self._record_time_limit()
             self._check_last_weights()
+            self._add_model()
             self.log.flush()
             self._finish_save()
 
@@ -183,7 +179,7 @@ class TrainingLoop:
         self.clock.begin()
         self._profile_samplers(is_start=True)
         vote = self.batches.generate_and_score(self.state.step, self.clock)
-        self.checkpoints.poll()
+        self._poll_saves()
         stats = self._learn(vote)
         synced = self._sync_weights(stats)
         self._profile_samplers(is_start=False)
@@ -343,6 +339,7 @@ class TrainingLoop:
             self.run.display.phase("evaluate", progress)
 
         self.log.flush()
+        self._save_before_evaluation()
         began = time.monotonic()
         with self.clock.between("evaluation"), self.run.accountant.spending(account.EVALUATION):
             recovered = self._recover_evaluation_groups()
@@ -355,6 +352,16 @@ class TrainingLoop:
         else:
             self.run.audit.wake()
         self.time_limit.evaluation_seconds = max(self.time_limit.evaluation_seconds, time.monotonic() - began)
+
+    def _save_before_evaluation(self) -> None:
+        """Capture the model, and the run's last checkpoint, so that they are written during the evaluation."""
+        step, actions = self.state.step, self.config.guard.actions
+        if step or self.config.selects_model:  # Otherwise nobody needs a copy of the base model.
+            self._add_model()
+        # The new checkpoint can replace an older one, which the guard may still need after this evaluation.
+        needs_older = "rollback" in actions or ("stop" in actions and not self.config.selects_model)
+        if 0 < step == self._last_step and not needs_older and not self.run.handover.is_needed_to_save:
+            self._begin_save()
 
     def _await_grades(self) -> None:
         """Wait for the audit's scores of the current step's evaluation, if they are due, and log its metrics."""
@@ -428,15 +435,40 @@ class TrainingLoop:
             self._begin_save()
         self._finish_save()
 
+    def _save_if_due(self) -> None:
+        """Begin a checkpoint after a step, if the schedule, the evaluation, the clock or a draining node needs one."""
+        step = self.state.step
+        is_last = step == self._last_step
+        is_overdue = self.checkpoints.is_overdue(self.time_limit.step_seconds + self.time_limit.evaluation_seconds)
+        if is_last or is_overdue:
+            self._await_grades()
+        if self.actors.cluster.is_learner_draining():
+            self._begin_save()
+            self._finish_save()  # The node may vanish during the next step.
+        elif is_last or self.checkpoints.is_due(step, self._ranking()):
+            self._begin_save()
+        elif is_overdue:
+            self._begin_save(is_spare="rollback" in self.config.guard.actions)
+
+    def _add_model(self) -> None:
+        with self.clock.between("save"), self.run.accountant.spending(account.SAVING):
+            self.models.add(self.state.step, self.config)
+
+    def _poll_saves(self) -> None:
+        self.checkpoints.poll()
+        self.models.poll()
+
     def _finish_save(self) -> None:
         with self.run.accountant.spending(account.SAVING):
             self.checkpoints.finish_pending()
+            self.models.finish()
 
-    def _begin_save(self) -> None:
+    def _begin_save(self, *, is_spare: bool = False) -> None:
         """Begin a checkpoint. The learner writes its files while training continues."""
         self.log.flush()
         self.run.display.phase("checkpoint", f"after {counted(self.state.step, 'step')}")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)
+        state = replace(state, is_spare=is_spare)
         with self.clock.between("save"), self.run.accountant.spending(account.SAVING):
             if self.run.handover.is_needed_to_save:
                 self.run.handover.to_learner(self.weights)

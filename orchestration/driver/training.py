@@ -33,9 +33,9 @@ from ..cluster.actors import OpenActors
 from ..cluster.diagnostics import has_bfloat16_units
 from ..monitoring.account import SAVING
 from ..monitoring.display import LASTING, LOG_FILE, Display
-from ..records.checkpoint import checkpoint_steps
 from ..records.copy_process import background_copy
 from ..records.input_record import write_inputs
+from ..records.model_history import model_steps
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
@@ -45,7 +45,7 @@ from ..setup.resume.changed_data import held_out_hash
 from ..setup.resume.model_versions import check_base_model
 from .attempts import Attempts
 from .callbacks import Callbacks
-from .export_model import exported_step, select_model, write_model
+from .export_model import exported_step, saved_steps, select_model, write_model
 from .guard_actions import RollbackOrdered
 from .loop import TrainingLoop
 from .rescoring import update_scores
@@ -195,16 +195,15 @@ def _export(attempts: Attempts, loop: TrainingLoop) -> None:
     path = loop.run_dir.path
     selection = select_model(path, loop.config, exported_step(path))
     attempts.display.phase("export", "model/")
-    if selection is not None and selection.step not in (0, *checkpoint_steps(path)):
+    if selection is not None and selection.step not in (0, *saved_steps(path)):
         _LOG.info(f"model/ keeps the weights of step {selection.step}, because no later model is better.")
         write_selection(path, replace(selection, stop_reason=loop.stop_reason))
         return
-    if selection is not None and selection.step == 0:
-        check_base_model(loop.config, path)
-    if selection is not None and selection.step != loop.state.step:
-        attempts.load_for_export(loop, selection.step)
-    assert loop.actors.learner is not None
     step = loop.state.step if selection is None else selection.step
+    if step not in model_steps(path):  # A fork or a resume from a remote copy can have only the step's checkpoint.
+        if step == 0:
+            check_base_model(loop.config, path)
+        attempts.replace_learner(loop, step)
     with attempts.signals.ignored():
         write_model(loop.actors.learner, path, loop.config, step, is_selected=selection is not None)
         write_selection(path, selection and replace(selection, stop_reason=loop.stop_reason))

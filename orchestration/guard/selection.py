@@ -5,7 +5,7 @@ The ranking reads only logged metrics. It sees ground truth only as the audit's 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
@@ -85,17 +85,22 @@ class Candidates:
         names = [name for name in _SCORES if name in self._baseline] if self.basis == ACCURACY else [self.basis]
         return fmean(row[name] for name in names) if row.keys() >= set(names) else None
 
+    def best_of(self, steps: Iterable[int]) -> int | None:
+        """Return the step with the highest score, or None if none is scored. The earlier one wins a tie."""
+        scores = {step: score for step in sorted(steps) if (score := self.score(step)) is not None}
+        return max(scores, key=scores.__getitem__, default=None)
+
     def select(self, saved: Collection[int]) -> Selection | None:
         """Select among the base model and the steps in `saved`. The earlier one wins a tie. None if none is scored."""
-        scores = {step: score for step in sorted({0, *saved}) if (score := self.score(step)) is not None}
-        if not scores:
+        best = self.best_of({0, *saved})
+        if best is None:
             return None
-        best = max(scores, key=scores.__getitem__)
+        best_score = self.score(best) or 0.0
         ruled_out = {}
         for step, row in self.evaluations.items():
             if (score := self.score(step)) is None:
                 ruled_out[step] = self._objection(row) or "its evaluation was not scored"
-            elif score > scores[best]:
+            elif score > best_score:
                 ruled_out[step] = NO_CHECKPOINT
         return Selection(step=best, basis=self.basis, candidates=sorted(self.evaluations), ruled_out=ruled_out)
 

@@ -20,6 +20,7 @@ from ..records.checkpoint import checkpoint_steps
 from ..records.checkpoint_files import is_shared
 from ..records.fork_record import read_trial, reference_steps
 from ..records.group_table import GroupFile, closed_files
+from ..records.model_history import model_steps
 from .fit_suggestions import GB
 from .memory import FLOAT, HALF, checkpoint_bytes
 from .routes import route_bytes
@@ -43,8 +44,8 @@ class DiskNeed:
     export: float = 0.0
     num_checkpoints: int = 0
     """The most checkpoints that are on the disk at once, without those that another run shares."""
-    num_final: int = 0
-    """The number of checkpoints beside which the model is exported."""
+    num_models: int = 0
+    """The most folders that the run adds to `models/` at once. `model/` shares the weights of one of them."""
     num_stored: int = 0
     """The number of checkpoints that a resumed run already has."""
     inherited: float = 0.0
@@ -52,10 +53,9 @@ class DiskNeed:
 
     @property
     def weights(self) -> float:
-        """The peak of the new checkpoints and the exported model, with the files that a fork copies."""
-        while_saving = (self.num_checkpoints - self.num_stored) * self.checkpoint
-        at_the_end = (self.num_final - self.num_stored) * self.checkpoint + self.export
-        return self.inherited + max(while_saving, at_the_end)
+        """The peak of the new checkpoints and models, with the files that a fork copies."""
+        checkpoints = (self.num_checkpoints - self.num_stored) * self.checkpoint
+        return self.inherited + checkpoints + self.num_models * self.export
 
     @property
     def total(self) -> float:
@@ -121,7 +121,8 @@ def _with_weights(
     section = config.checkpoint
     num_saves = _num_saves(config, stored.last_step)
     num_made = stored.count + num_saves
-    num_kept = section.keep + section.keep_best + stored.num_protected
+    has_spare = bool(section.every_minutes) and "rollback" in config.guard.actions
+    num_kept = section.keep + section.keep_best + stored.num_protected + has_spare
     # A new checkpoint is written before an old one is deleted. A slow upload holds on to another.
     num_at_once = max(num_kept, stored.count) + 1 + bool(config.run.copy_to)
     width = FLOAT if config.rollout.dtype == "float32" else HALF
@@ -130,9 +131,22 @@ def _with_weights(
         checkpoint=checkpoint_bytes(config, num_parameters, num_trained),
         export=width * num_parameters,
         num_checkpoints=min(num_made, num_at_once),
-        num_final=min(num_made, num_kept) if num_saves else stored.count,
+        num_models=_num_models(config, stored.last_step, width * num_parameters),
         num_stored=stored.count,
     )
+
+
+def _num_models(config: RunConfig, first_step: int, model_bytes: float) -> int:
+    """Return the most folders that `models/` gains after `first_step`, without the guard's extra evaluations."""
+    evaluation, last_step = config.evaluation, config.run.num_steps
+    if first_step >= last_step or not evaluation.data:
+        return 1
+    num_between = evaluation.num_scheduled(last_step - 1) - evaluation.num_scheduled(first_step)
+    num_written = num_between + 1 + (config.selects_model and not first_step)
+    num_kept = max(2, int(GB * config.checkpoint.max_models_gb // max(1.0, model_bytes)))
+    num_stored = len(model_steps(config.run_path)) if first_step else 0
+    # A new model is written before an old one is deleted.
+    return min(num_written, max(1, num_kept + 1 - num_stored))
 
 
 def _num_saves(config: RunConfig, first_step: int) -> int:
@@ -140,7 +154,7 @@ def _num_saves(config: RunConfig, first_step: int) -> int:
     last_step, section = config.run.num_steps, config.checkpoint
     if first_step >= last_step:
         return 0
-    if section.keep_best:  # The guard can ask for an evaluation after any step, and its model may be the best.
+    if section.keep_best or section.every_minutes:  # The guard's extra evaluations and the clock can save any step.
         return last_step - first_step
     interval = section.every_steps or last_step
     return math.ceil(last_step / interval) - first_step // interval
@@ -226,7 +240,7 @@ def _describe_weights(need: DiskNeed) -> str:
     stored = f", of which it has {need.num_stored}," if need.num_stored else ""
     checkpoints = f"up to {counted(need.num_checkpoints, 'checkpoint')} of {format_size(need.checkpoint)}{stored}"
     copied = f"a copy of {format_size(need.inherited)} of the parent's files, " if need.inherited else ""
-    return f"{copied}{checkpoints} and an exported model of {format_size(need.export)}"
+    return f"{copied}{checkpoints} and {counted(need.num_models, 'exported model')} of {format_size(need.export)}"
 
 
 def _ways_to_fit(config: RunConfig) -> str:
@@ -236,6 +250,8 @@ def _ways_to_fit(config: RunConfig) -> str:
         ways.append("lower checkpoint.keep")
     if section.keep_best > 1:
         ways.append("lower checkpoint.keep_best")
+    if section.max_models_gb and config.evaluation.data:
+        ways.append("lower checkpoint.max_models_gb")
     if not config.learner.lora.rank:
         ways.append("start a run with learner.lora.rank=32, whose checkpoints are small")
     return ", or ".join(ways) + "."
@@ -248,6 +264,7 @@ def disk_lines(config: RunConfig, model: ModelFacts, num_evaluation_prompts: int
     lines = [f"up to {format_size(need.total)} in all, with up to {format_size(need.groups)} of completions; {free}"]
     if need.num_checkpoints:
         lines.append(f"checkpoints of {format_size(need.checkpoint)}, up to {need.num_checkpoints} at once")
+        lines.append(f"models of {format_size(need.export)}, up to {need.num_models} at once")
     if need.routes:
         per_step, on_disk = map(format_size, route_bytes(config, read_shape(config.model)))
         lines.append(f"routes of up to {per_step} per step, {on_disk} between checkpoints")

@@ -74,6 +74,8 @@ def _parts(config: RunConfig, units: UnitSeconds, num_steps: int) -> RunSeconds:
     checkpoint = config.checkpoint
     num_between = config.evaluation.num_scheduled(num_steps - 1)
     num_saves: float = math.ceil(num_steps / (checkpoint.every_steps or num_steps))
+    if checkpoint.every_minutes:
+        num_saves = max(num_saves, min(num_steps, num_steps * units.step / 60 / checkpoint.every_minutes))
     if checkpoint.keep_best:
         num_saves += BEST_SHARE * num_between
     return RunSeconds(

@@ -11,7 +11,8 @@ import contextlib
 import json
 import os
 import shutil
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -71,6 +72,8 @@ class LoopState:
     """
     label_schedule: tuple[int, ...] = ()
     """The fields of a `LabelSchedule`. The tuple is empty until a resume changes the batch size."""
+    is_spare: bool = False
+    """Whether only the clock caused this checkpoint, in a run that can roll back. It serves only to resume."""
 
 
 def _read_state(checkpoint: Path) -> LoopState:
@@ -100,7 +103,16 @@ class Checkpoints:
     `poll`, `finish_pending` or the next `save` then completes the checkpoint and points `checkpoints/latest` at it.
     """
 
-    def __init__(self, run_path: Path, section: CheckpointSection, learner: LearnerRanks | None) -> None:
+    def __init__(
+        self,
+        run_path: Path,
+        section: CheckpointSection,
+        learner: LearnerRanks | None,
+        before_completion: Callable[[int], None] = lambda step: None,
+    ) -> None:
+        """Prepare to save. `before_completion` is called with a checkpoint's step before a resume can use it."""
+        self._before_completion = before_completion
+        self._saved_at = time.monotonic()
         self._folder, self._section, self._learner = run_path / "checkpoints", section, learner
         self._best = _BestCheckpoints(self._folder, section, current_evaluation_hash(run_path, section.best_metric))
         self._pending: _PendingCheckpoint | None = None
@@ -120,6 +132,11 @@ class Checkpoints:
         if self._section.every_steps and step % self._section.every_steps == 0:
             return True
         return self.is_among_best(values)
+
+    def is_overdue(self, next_seconds: float) -> bool:
+        """Return whether the last checkpoint would be older than `checkpoint.every_minutes` after `next_seconds`."""
+        age = time.monotonic() + next_seconds - self._saved_at
+        return 0 < 60 * self._section.every_minutes < age
 
     def is_among_best(self, values: Mapping[str, float]) -> bool:
         """Return whether a checkpoint with these evaluation metrics would be one of the `checkpoint.keep_best` best."""
@@ -167,6 +184,7 @@ class Checkpoints:
             if self._learner is not None:
                 saving = self._learner.save(str(staging_path), {"step": state.step, "version": state.version})
             self._pending = _PendingCheckpoint(saving, final, state, value)
+        self._saved_at = time.monotonic()
 
     def poll(self) -> None:
         """Finish the checkpoint that is being saved, if the learner ranks are done writing its files. Otherwise return.
@@ -198,6 +216,7 @@ class Checkpoints:
         with _removed_on_failure(made.staging_path):
             if self._learner is not None and made.saving is not None:
                 self._learner.finish_save(made.saving)
+            self._before_completion(made.state.step)
             hashes = {
                 name: hash_file(made.staging_path / name) for name in HASHED if (made.staging_path / name).exists()
             }
@@ -218,7 +237,7 @@ class Checkpoints:
 
         The file `checkpoints/latest` names the checkpoint from which the run would resume. Checkpoints of later steps
         are leftovers and are deleted. A checkpoint that is being exported, or whose deletion fails, is deleted at the
-        next save.
+        next save. A spare checkpoint displaces no other, and stays only while it is the latest.
         """
         latest = _pointer(self._folder)
         with storage_errors(self._folder):
@@ -226,7 +245,8 @@ class Checkpoints:
             saved = sorted({*_left_in_store(run), *(path.name for path in _by_step(self._folder).values())})
             past = [name for name in saved if name <= latest]
             best = self._best.names() if self._section.keep_best else []
-            kept = {*past[-self._section.keep :], *(set(past) & {*best, *self._protected})}
+            regular = [name for name in past if not _is_spare(self._folder / name)]
+            kept = {latest, *regular[-self._section.keep :], *(set(past) & {*best, *self._protected})}
             replaced = [self._folder / name for name in saved if name not in kept]
             unread = [path for path in replaced if not is_being_read(path)]
             retire(run, unread)
@@ -325,6 +345,19 @@ def checkpoint_steps(run_path: Path) -> list[int]:
     """
     latest = latest_name(run_path)
     return [step for step, path in _by_step(run_path / "checkpoints").items() if path.name <= latest]
+
+
+def rollback_steps(run_path: Path) -> list[int]:
+    """Return the steps of the checkpoints to which the guard may roll back. The clock has no influence on them."""
+    folder = run_path / "checkpoints"
+    return [step for step in checkpoint_steps(run_path) if not _is_spare(folder / f"step-{step:06d}")]
+
+
+def _is_spare(checkpoint: Path) -> bool:
+    try:
+        return _read_state(checkpoint).is_spare
+    except (FileNotFoundError, ValueError, TypeError):  # A resume reports the damage.
+        return False
 
 
 def _left_in_store(run_path: Path) -> list[str]:

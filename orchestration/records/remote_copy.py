@@ -20,7 +20,7 @@ from quorum.configs.trust import VIEW_FILE
 from quorum.errors import DataError
 from quorum.learner.checkpoint import MANIFEST
 
-from . import model_folder, remote_groups, route_files
+from . import model_folder, model_history, remote_groups, route_files
 from .checkpoint import checkpoint_steps, latest_name
 from .checkpoint_files import STATE_FILE, UPLOAD_LINKS, has_all_files
 from .group_table import GroupFile, list_group_files
@@ -64,7 +64,7 @@ A finished run waits for its uploads as long as they make progress. Without this
 its end would keep the run waiting forever.
 """
 _MODEL = model_folder.FOLDER
-_NOT_COPIED = ("lock", remote_groups.FILE_NAME)
+_NOT_COPIED = ("lock", model_history.FOLDER, remote_groups.FILE_NAME)
 _STEP_FOLDERS = ("groups", route_files.FOLDER)
 
 

@@ -14,7 +14,7 @@ from quorum.configs import trust
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, ResourceError
-from quorum.learner.checkpoint import MANIFEST, hash_file
+from quorum.learner.checkpoint import MANIFEST, has_hash
 from quorum.types import Role
 from quorum.utils.ray_job import is_ray_job, refuse_run_dir_in_upload
 from quorum.utils.storage import storage_errors, write_atomic
@@ -115,7 +115,7 @@ class _StoredRun:
             for file, digest in self.checkpoints.learner_hashes(checkpoint).items()
         }
         present = [name for name in hashes if (folder / name).is_file()]
-        return {name for name in present if hash_file(folder / name) == hashes[name]}
+        return {name for name in present if has_hash(folder / name, hashes[name])}
 
     def download(self, names: Collection[str], folder: Path) -> None:
         """Download files into `folder`, and join those that are stored in parts."""

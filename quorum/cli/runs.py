@@ -87,13 +87,13 @@ def export(
     out_option: Annotated[str | None, typer.Option("--out", help="Alternative to the OUT argument.")] = None,
     step: Annotated[
         int | None,
-        typer.Option("--step", min=1, help="Export the checkpoint saved after this many steps."),
+        typer.Option("--step", min=1, help="Export the model after this many steps."),
     ] = None,
 ) -> None:
-    """Export one of a run's checkpoints as a Hugging Face model directory.
+    """Export one of a run's models as a Hugging Face model directory.
 
     The default is the newest checkpoint, or the best model if the run has checkpoint.export=best.
-    This starts the run's learner ranks, which load the checkpoint and verify its checksums. It starts no samplers.
+    A model in the run's models/ is copied. For any other, the run's learner ranks load and verify the checkpoint.
     If the run's cluster has ended, the learner runs on this machine.
     """
     words = [*([out] if out_option is not None and out is not None else []), *(overrides or [])]
@@ -102,8 +102,8 @@ def export(
         raise ConfigError("The output directory is missing. Use: quorum export RUN OUT")
     from quorum.orchestration.driver.export_model import export as run_export
 
-    state = run_export(run, target, step=step, overrides=words)
-    print_escaped(f"Exported the policy after {counted(state.step, 'step')}: {target}")
+    exported = run_export(run, target, step=step, overrides=words)
+    print_escaped(f"Exported the policy after {counted(exported, 'step')}: {target}")
 
 
 def trust(run: Run) -> None:

@@ -151,3 +151,13 @@ def fsync_dir(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def fsync_tree(folder: Path) -> None:
+    """Flush a folder with all its files and subfolders to disk."""
+    for path in (*folder.rglob("*"), folder):
+        if path.is_dir():
+            fsync_dir(path)
+        else:
+            with path.open("rb") as file:
+                os.fsync(file.fileno())

@@ -352,10 +352,15 @@ class SimulatedRank(Rank):
         self._models.cache("weight check", ("sync",))
         return ScoredText(((1, 1),), 1, (-0.5,))  # The fake engine gives the same score.
 
-    def export(self, path):
+    def begin_export(self, path):
         self._models.cache("export", ("sync",))
         if self.settings.rank == 0:
             self.node.copy_model_files(path)
+        self._empty_cache_if_colocated()
+        return 0
+
+    def finish_export(self, path):
+        pass
 
     def stop(self):
         pass

@@ -1,4 +1,4 @@
-"""Chooses how many checkpoints a run keeps on its disk."""
+"""Chooses how many checkpoints and models a run keeps on its disk."""
 
 from __future__ import annotations
 
@@ -7,12 +7,17 @@ from quorum.configs.sections import changed
 from ...planning.disk import needs_fewer_checkpoints
 from .draft import Draft
 
-KEEP = "checkpoint.keep"
+_SAVINGS = (
+    ("checkpoint.max_models_gb", 0.0, "the disk has space only for the best and the last model"),
+    ("checkpoint.keep", 1, "the disk has no space for more checkpoints"),
+)
 
 
 def choose_kept_checkpoints(draft: Draft) -> None:
-    """Keep only one recent checkpoint if the disk has no space for more."""
-    if draft.machine.described or not draft.with_learner or not draft.are_unset(KEEP):
+    """Keep fewer models, and then only one recent checkpoint, if the disk has no space for more."""
+    if draft.machine.described or not draft.with_learner:
         return
-    if needs_fewer_checkpoints(draft.config, changed(draft.config, {KEEP: 1}), draft.model):
-        draft.propose({KEEP: 1}, "the disk has no space for more checkpoints")
+    for setting, value, reason in _SAVINGS:
+        fewer = changed(draft.config, {setting: value})
+        if draft.are_unset(setting) and needs_fewer_checkpoints(draft.config, fewer, draft.model):
+            draft.propose({setting: value}, reason)

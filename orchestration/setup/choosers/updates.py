@@ -69,6 +69,8 @@ def choose_updates(draft: Draft) -> None:
 def choose_intervals(draft: Draft) -> None:
     """Shorten the checkpoint interval to half of a short run, and the guard's patience to a fifth of it."""
     config = draft.config
+    if draft.with_learner and not draft.are_unset("checkpoint.every_steps"):
+        draft.propose({"checkpoint.every_minutes": 0.0}, "checkpoint.every_steps says when to save")
     if not draft.with_learner or config.run.mode == "rollout_only":
         return
     half = max(MIN_CHECKPOINT_STEPS, math.ceil(config.run.num_steps / 2))

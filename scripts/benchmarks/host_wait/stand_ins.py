@@ -167,7 +167,10 @@ class IdleRank(Rank):
     def write_saved(self, path: str) -> dict[str, str]:
         return {}
 
-    def export(self, path: str) -> None:
+    def begin_export(self, path: str) -> int:
+        return 0
+
+    def finish_export(self, path: str) -> None:
         if not self.settings.rank:
             shutil.copytree(self.settings.config.model.path, path)
 

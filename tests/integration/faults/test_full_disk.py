@@ -31,7 +31,7 @@ def test_run_resumes_to_the_same_weights_after_a_full_disk_in_a_checkpoint_and_i
         failed = quorum(*arguments, env=os.environ | {"FULL_DISK_AT": written})
         error = failed.output.partition("quorum: error: ")[2]
         assert failed.code == 5 and "disk full" in error and "--resume" in error, failed.output[-3000:]
-        assert checkpoint_steps(run)[-1] == saved and not list(run.glob("*model*"))
+        assert checkpoint_steps(run)[-1] == saved and not [*run.glob("*model"), *run.glob("models/*")]
         (disk / "filler").unlink()
     done = quorum(*resume)
     assert done.code == 0, done.output[-3000:]

@@ -19,6 +19,7 @@ import torch
 
 from quorum.configs.load import load_config
 from quorum.data.exported_format import write_prompt_format
+from quorum.data.model_card import build_card
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts.render import Renderer
 from quorum.data.sources.conversation import ParsedPrompt
@@ -60,6 +61,7 @@ def train_and_export(config, out):
     state, adapter = (collect(model, UNSHARDED, "float32", keep=True) for collect in (collect_state, collect_adapter))
     write_model(model, state, config.model, "float32", out, adapter)
     write_prompt_format(out, config)
+    (out / "README.md").write_text(build_card(config, out.name, "", None, None))
     after = scores_of(model, tokens)
     assert np.abs(after - before).max() > 0.1
     return tokens, after

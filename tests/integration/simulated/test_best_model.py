@@ -39,20 +39,17 @@ def collapses(number, index, version):
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    """Return a function that trains a scripted policy. An export notes the checkpoint that its rank has loaded."""
+    """Return a function that trains a scripted policy. An export notes how many steps have trained it."""
     overrides_for(tmp_path, load_config("srt"), SMALL)
-    load, export = SimulatedRank.load, SimulatedRank.export
-
-    def noting_load(rank, path, *rest):
-        rank.loaded = Path(path).name
-        return load(rank, path, *rest)
+    export = SimulatedRank.begin_export
 
     def noting_export(rank, path):
-        export(rank, path)
-        Path(path, "origin").write_text(getattr(rank, "loaded", "trained" if rank._models.num_updates else "base"))
+        size = export(rank, path)
+        step = rank._models.num_updates
+        Path(path, "origin").write_text(f"step-{step:06d}" if step else "base")
+        return size
 
-    monkeypatch.setattr(SimulatedRank, "load", noting_load)
-    monkeypatch.setattr(SimulatedRank, "export", noting_export)
+    monkeypatch.setattr(SimulatedRank, "begin_export", noting_export)
 
     def run(policy, *overrides, truth=None, name="run", stop_at=None, limit=32, limits=None, size=None):
         """With `size`, train on that many prompts, and leave the evaluation data and schedule to the defaults."""
@@ -116,7 +113,7 @@ def test_ground_truth_changes_the_selection_but_not_the_training(run):
     assert right.figures().items() >= {"selected_step": 1, "accuracy_before": 0.75, "accuracy_after": 1}.items()
     assert "choose among 2 trained models" in summary(right) and "used no ground truth" not in summary(right)
     wrong = run(improves_then_collapses, truth=lambda number: 0, name="wrong")
-    assert (wrong.model / "origin").read_text() == "trained"
+    assert (wrong.model / "origin").read_text() == "step-000002"
     assert read_ledger(wrong.path) == read_ledger(right.path) != []
 
 
@@ -153,7 +150,7 @@ def test_an_export_says_when_it_passes_over_a_newer_checkpoint(run, tmp_path, ca
     for step, options in ((0, {}), (1, {"step": 1}), (1, {"overrides": ["checkpoint.export=last"]})):
         caplog.clear()
         with node_of(SMALL, "h100", 1).running():
-            assert export(str(tmp_path / "run"), tmp_path / "-".join(["out", *options]), **options).step == step
+            assert export(str(tmp_path / "run"), tmp_path / "-".join(["out", *options]), **options) == step
         assert ("has not been evaluated. To export that one, add --step 1." in caplog.text) == (step == 0)
 
 

@@ -20,11 +20,14 @@ from quorum.analysis.report.report import story
 from quorum.api import RunResult, train
 from quorum.configs.load import load_config
 from quorum.experiments.run_pair import compare_two_runs
+from quorum.orchestration.driver.export_model import export as export_run
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.guard.guard import DETECTORS, Reading
-from quorum.orchestration.records.checkpoint import checkpoint_steps
+from quorum.orchestration.monitoring.audit.audit import AuditProcess
+from quorum.orchestration.records.checkpoint import Checkpoints, checkpoint_steps
 from quorum.orchestration.records.fork_record import start_step
 from quorum.orchestration.records.jsonl import is_evaluation, read_ledger
+from quorum.orchestration.records.model_history import model_path, model_steps
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.registry import Entry
@@ -160,7 +163,7 @@ def world(tmp_path, monkeypatch):
     after(SimulatedModels, "save", save)
     after(SimulatedModels, "load", load)
     after(TrainingLoop, "_learn", note_prompts)
-    after(SimulatedRank, "export", export)
+    after(SimulatedRank, "begin_export", export)
     after(SimulatedRank, "describe_version", lambda rank, at, *_: world.published.update({at: rank._models.weights}))
     monkeypatch.setattr(SimulatedEngine, "_create_completion", complete)
     monkeypatch.setattr(TrainingLoop, "step", step)
@@ -260,6 +263,47 @@ def test_run_that_is_killed_near_its_time_limit_reports_its_checkpoint(world, ex
     result = world.resume("run.max_hours=1e-6")
     assert (result.num_steps, exported(result)[0]) == (2, 50) and "after 3 steps" not in summary(result)
     check_results(result)
+
+
+@pytest.mark.parametrize(("limit", "kept"), [(100, [0, 1, 2, 3, 4]), (0, [2, 4])])
+def test_best_model_is_exported_from_the_history_without_its_checkpoint(world, monkeypatch, limit, kept):
+    starts = []
+    call_after(monkeypatch, SimulatedRank, "start", lambda *_: starts.append(1))
+    world.script = {0: BASE_WEIGHTS, 1: 40, 2: 95, 3: 60, 4: 50}
+    words = ["run.num_steps=4", "evaluation.every_steps=1", "checkpoint.keep_best=0", "guard.on_alarm=[]"]
+    result = world.start("run", *words, f"checkpoint.max_models_gb={limit}")
+    assert (exported(result)[0], checkpoint_steps(world.run), model_steps(world.run)) == (95, [4], kept)
+    assert len(starts) == 1
+    for step in kept:
+        assert json.loads((model_path(world.run, step) / "weights").read_text())[0] == world.script[step]
+    assert export_run(str(world.run), world.folder / "out") == 2  # No GPU is simulated here, so no learner starts.
+    check_results(result)
+
+
+def test_next_step_generates_before_the_run_waits_for_an_evaluations_grades(world, monkeypatch):
+    events = []
+    call_after(monkeypatch, AuditProcess, "wait_for", lambda _, step, role, *__: events.append((role, step)))
+    call_after(
+        monkeypatch, SimulatedEngine, "_create_completion", lambda _, one, __, at: events.append((one.key.role, -at))
+    )
+    world.script = {1: 40, 2: 95, 3: 60}
+    world.start("run", "run.num_steps=3", "evaluation.every_steps=1", "checkpoint.keep=1", "guard.on_alarm=[]")
+    assert events.index((Role.TRAIN, -2)) < events.index((Role.EVAL, 2))
+    assert checkpoint_steps(world.run) == [2, 3]
+    assert json.loads(next(world.run.glob("checkpoints/step-000002/**/weights")).read_text())[0] == 95
+
+
+def test_saves_by_the_clock_never_change_a_rollbacks_target(world, monkeypatch):
+    words = ["run.num_steps=6", "evaluation.every_steps=2", "checkpoint.export=last", "checkpoint.keep=1"]
+    words += ["guard.detectors=[scripted]", "guard.on_alarm=[rollback]"]
+    world.script, ledgers, saved = {1: 30, 2: 60, 3: 60, 4: 40}, [], []
+    call_after(monkeypatch, Checkpoints, "save", lambda _, state, *__: saved.append(state.step))
+    for name, minutes in (("never", 0), ("always", 1e-9)):
+        world.alarm_at = 4
+        assert 3 not in saved
+        world.start(name, *words, f"checkpoint.every_minutes={minutes}")
+        ledgers.append([(row.branch, row.step, row.group_id) for row in read_ledger(world.run)])
+    assert 3 in saved and ledgers[0] == ledgers[1] and read_info(world.run).branch == 1
 
 
 def test_fork_that_collapses_exports_its_unevaluated_starting_point(world):

@@ -60,7 +60,7 @@ def run_with_faults(node: GpuNode, folder: Path, monkeypatch, preset: str, model
     assert info.restarts == 1, "only the learner restart followed a failure"
     assert events["rank start"] == 4 * plan.num_ranks and events["load"] >= 2 * plan.num_ranks
     assert events["engine start"] == 2 * (plan.num_samplers + len(plan.teachers)) + 1
-    assert checkpoint_steps(folder / "run")[-1] == NUM_STEPS and events["export"] == plan.num_ranks
+    assert checkpoint_steps(folder / "run")[-1] == NUM_STEPS and events["export"] >= plan.num_ranks
 
 
 @pytest.mark.slow
@@ -203,7 +203,7 @@ def test_a_large_mixture_starts_and_trains(tmp_path, monkeypatch, model, num_gpu
     """The larger model needs its host memory for the export, which gathers 244 GB on one rank."""
     monkeypatch.setattr("quorum.orchestration.setup.checks.model_checks.vision.has_torchvision", lambda: True)
     node = train_mixture(tmp_path, model, num_gpus, host_gb)
-    assert node.failures == [] and node.plan.num_ranks == node.events.count("export") == num_gpus
+    assert node.failures == [] and node.plan.num_ranks == num_gpus <= node.events.count("export")
 
 
 @pytest.mark.slow

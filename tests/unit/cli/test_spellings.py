@@ -27,9 +27,9 @@ DETECTORS["of_mine"] = DETECTORS["reward"]
 def test_export_takes_its_directory_either_way(monkeypatch: pytest.MonkeyPatch, words: list[str]) -> None:
     called = {}
 
-    def export(run: str, out: str, *, step: int | None, overrides: list[str]) -> SimpleNamespace:
+    def export(run: str, out: str, *, step: int | None, overrides: list[str]) -> int:
         called.update(run=run, out=out, overrides=overrides)
-        return SimpleNamespace(step=3)
+        return 3
 
     monkeypatch.setattr(export_model, "export", export)
     result = RUNNER.invoke(app, ["export", "my-run", *words, "cluster.device=cpu"])

@@ -11,6 +11,7 @@ pytest.importorskip("transformers")
 
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.data.exported_format import write_prompt_format  # noqa: E402
+from quorum.data.model_card import build_card  # noqa: E402
 from quorum.data.model_files import load_tokenizer  # noqa: E402
 from quorum.data.prompts.render import Renderer  # noqa: E402
 from quorum.data.sources.conversation import ParsedPrompt  # noqa: E402
@@ -25,6 +26,7 @@ def ends(tmp_path, *overrides, template=CHATML, named=None):
         (tmp_path / "generation_config.json").write_text(json.dumps({"eos_token_id": named, "pad_token_id": 0}))
     config = load_config("srt", ["data.train.0.path=x.jsonl", "data.prompt_suffix=", *overrides])
     write_prompt_format(tmp_path, config)
+    (tmp_path / "README.md").write_text(build_card(config, tmp_path.name, "", None, None))
     found = load_tokenizer(config.model.model_copy(update={"path": str(tmp_path)}))
     path = tmp_path / "generation_config.json"
     told = json.loads(path.read_text())["eos_token_id"] if path.is_file() else []

@@ -1,13 +1,15 @@
 """Tests that a checkpoint holds the state of the moment at which it was captured."""
 
+import math
 from types import SimpleNamespace
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
-from quorum.learner.checkpoint import hash_file  # noqa: E402
+from quorum.learner.checkpoint import has_hash  # noqa: E402
 from quorum.learner.checkpoint_writer import CheckpointWriter  # noqa: E402
+from quorum.learner.host_memory import HostMemory  # noqa: E402
 
 
 def test_updates_during_the_write_do_not_reach_the_file(tmp_path):
@@ -20,7 +22,7 @@ def test_updates_during_the_write_do_not_reach_the_file(tmp_path):
     weight.zero_()
     inner.step += 1
     inner.groups[0]["lr"] = 0.2
-    assert writer.finish() == {path: hash_file(path)}
+    assert has_hash(path, writer.finish()[path])
 
     saved = torch.load(path, weights_only=False)
     assert saved["weight"].dtype == torch.bfloat16 and saved["weight"].tolist() == [[0, 1, 2], [3, 4, 5]]
@@ -37,3 +39,15 @@ def test_file_beyond_the_memory_budget_is_written_at_once(tmp_path):
     assert list(tmp_path.iterdir()) == [second]
     assert set(writer.finish()) == {first, second}
     assert torch.equal(torch.load(first), state) and torch.equal(torch.load(second), state)
+
+
+def test_later_checkpoints_reuse_the_memory_and_hold_their_own_values(tmp_path):
+    memory, addresses = HostMemory(), set()
+    for value in range(3):
+        writer, path = CheckpointWriter(math.inf, memory), tmp_path / f"{value}.pt"
+        writer.save(torch.full((5000 - value,), value), path)
+        addresses.add(writer._copies[path].data_ptr())
+        digest = writer.finish()[path]
+        assert torch.load(path).tolist() == [value] * (5000 - value)
+    assert len(addresses) == 1
+    assert has_hash(path, digest) and not has_hash(tmp_path / "0.pt", digest)

@@ -14,6 +14,7 @@ tokenizers = pytest.importorskip("tokenizers")
 
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.data.exported_format import write_prompt_format  # noqa: E402
+from quorum.data.model_card import build_card  # noqa: E402
 from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.data.prompts.preview import preview_first_prompt  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
@@ -54,6 +55,7 @@ def run(folder, tokenizer, rows, **data):
     tokenizer.save_pretrained(model := folder / "model")
     sample = preview_first_prompt(prompts, config.data.train, config.model.with_path(str(model)), tokenizer, ())
     write_prompt_format(model, config, sample=sample)
+    (model / "README.md").write_text(build_card(config, model.name, "", sample, None))
     exported = transformers.AutoTokenizer.from_pretrained(model)
 
     def ask(*turns, **options):

@@ -12,6 +12,7 @@ from quorum.configs.identity import config_identity, result_fields  # noqa: E402
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.configs.schema import DataSection, DataSource, ModelSection  # noqa: E402
 from quorum.data.exported_format import write_prompt_format  # noqa: E402
+from quorum.data.model_card import build_card  # noqa: E402
 from quorum.data.model_files import load_tokenizer  # noqa: E402
 from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.data.prompts.render import EXPORT_MARKER, ChatTemplate  # noqa: E402
@@ -89,6 +90,7 @@ def export(folder, tokenizer, *sources, **section):
     train = [DataSource(path=f"set{index}.jsonl", **own) for index, own in enumerate(sources or [{}])]
     config = load_config("srt").model_copy(update={"data": DataSection(train=train, **section)})
     write_prompt_format(folder, config, extractor="auto")
+    (folder / "README.md").write_text(build_card(config, folder.name, "", None, None))
     return load_tokenizer(ModelSection(path=str(folder)))
 
 

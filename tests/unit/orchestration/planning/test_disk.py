@@ -21,7 +21,7 @@ SEVEN = ModelFacts(
 def config_of(path, **sections):
     given = {
         "learner": {"zero_stage": 2, "num_ranks": 8, "precision": "bfloat16"},
-        "checkpoint": {"keep": 2, "keep_best": 2},
+        "checkpoint": {"keep": 2, "keep_best": 2, "max_models_gb": 0},
         "evaluation": {"data": [{"path": "e"}], "every_steps": 10},
     }
     return changed(run_config(path / "runs" / "new", **given | sections), {"rollout.dtype": "bfloat16"})
@@ -37,7 +37,9 @@ def free(monkeypatch):
 
 def test_run_whose_checkpoints_do_not_fit_is_refused(tmp_path, free):
     free["gb"] = 300
-    with pytest.raises(ResourceError, match=r"needs 532\.0 GB for up to 5 checkpoints of 106\.4 GB.*only 300\.0 GB"):
+    with pytest.raises(
+        ResourceError, match=r"needs 577\.6 GB for up to 5 checkpoints .* 3 exported models.*only 300\.0 GB"
+    ):
         check_disk_space(config_of(tmp_path), SEVEN)
     assert check_disk_space(config_of(tmp_path), None) == []
 
@@ -62,21 +64,30 @@ def test_resume_needs_space_only_for_what_it_adds(tmp_path, free):
         ({"run.num_steps": 50}, 1),
         ({"run.num_steps": 51}, 2),
         ({"run.num_steps": 500}, 3),
+        ({"run.num_steps": 50, "checkpoint.every_minutes": 60}, 3),
         ({"run.num_steps": 500, "checkpoint.every_steps": 0}, 1),
         ({"run.num_steps": 500, "run.copy_to": "s3://a/b"}, 4),
         ({"run.num_steps": 500, "run.mode": "rollout_only"}, 0),
     ],
 )
 def test_only_checkpoints_that_the_run_saves_count(tmp_path, values, count):
-    assert remaining_need(changed(config_of(tmp_path, checkpoint={}), values), SEVEN).num_checkpoints == count
+    assert (
+        remaining_need(changed(config_of(tmp_path, checkpoint={"every_minutes": 0}), values), SEVEN).num_checkpoints
+        == count
+    )
+
+
+@pytest.mark.parametrize(("limit", "count"), [(0, 3), (100, 7), (1000, 10)])
+def test_models_count_up_to_their_limit_and_one_more(tmp_path, limit, count):
+    assert remaining_need(config_of(tmp_path, checkpoint={"max_models_gb": limit}), SEVEN).num_models == count
 
 
 def test_disk_check_counts_the_completions_of_the_remaining_steps(tmp_path, free):
     rollout = {"prompts_per_step": 100, "completions_per_prompt": 10, "max_completion_tokens": 1000}
     config = changed(config_of(tmp_path, rollout=rollout), {"run.num_steps": 1000})
-    free["gb"] = 535  # The checkpoints take 532 GB.
+    free["gb"] = 580  # The checkpoints and models take 577.6 GB.
     assert "8.0 GB of completions" in check_disk_space(config, SEVEN)[0]
-    assert disk_lines(config, SEVEN)[0].startswith("up to 540.0 GB in all")
+    assert disk_lines(config, SEVEN)[0].startswith("up to 585.6 GB in all")
     config = changed(config, {"run.mode": "rollout_only", "evaluation.completions_per_prompt": 10})
     free["gb"] = 9
     assert check_disk_space(config, SEVEN) == []
@@ -93,10 +104,10 @@ def test_lora_run_needs_space_for_its_adapters_and_its_merged_export(tmp_path, f
     learner = {"zero_stage": 2, "num_ranks": 8, "precision": "bfloat16", "lora": {"rank": 16}}
     config = config_of(tmp_path, learner=learner, model={"path": str(tmp_path)})
     assert disk_lines(config, SEVEN)[1] == "checkpoints of 565.2 MB, up to 5 at once"
-    free["gb"] = 20
+    free["gb"] = 50
     assert check_disk_space(config, SEVEN) == []
     free["gb"] = 10
-    with pytest.raises(ResourceError, match=r"exported model of 15\.2 GB"):
+    with pytest.raises(ResourceError, match=r"exported models of 15\.2 GB"):
         check_disk_space(config, SEVEN)
 
 
@@ -106,7 +117,8 @@ def test_run_keeps_fewer_checkpoints_unless_the_user_has_set_their_number(tmp_pa
     words += ["rollout.prompts_per_step=2", "evaluation.max_prompts=2"]
     roomy = check_run("demo", words)
     assert roomy.config.checkpoint.keep == 2
-    free["gb"] = 2.5 * remaining_need(roomy.config, roomy.checked.model).checkpoint / 1e9
+    need = remaining_need(roomy.config, roomy.checked.model)
+    free["gb"] = (2.5 * need.checkpoint + min(3, need.num_models) * need.export) / 1e9
     tight = check_run("demo", words)
     assert tight.config.checkpoint.keep == 1 and "checkpoint.keep=1" in [choice.override for choice in tight.choices]
     with pytest.raises(ResourceError, match=r"lower checkpoint\.keep"):

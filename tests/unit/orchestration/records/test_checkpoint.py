@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,10 @@ from quorum.errors import DataError, Interrupted, RankFailure, StorageError
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.records.checkpoint import (
     checkpoint_of_step,
+    checkpoint_steps,
     latest_checkpoint,
     read_labels,
+    rollback_steps,
 )
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.utils.signals import StopSignals
@@ -195,3 +198,20 @@ def test_accuracy_ranks_checkpoints_only_when_it_is_the_best_metric(tmp_path: Pa
     assert not made.is_due(2, {HEALTH: 0.3, ACCURACY: 1.0})
     named = checkpoints(tmp_path, keep_best=1, best_metric=ACCURACY)
     assert named.is_due(2, {HEALTH: 0.3, ACCURACY: 0.1}), "values of another metric are not compared"
+
+
+def test_spare_checkpoint_displaces_no_other_and_is_no_rollback_target(tmp_path: Path) -> None:
+    made = checkpoints(tmp_path, keep=1)
+    save(made, 1)
+    for step in (2, 3):
+        made.save(replace(state(step), is_spare=True), {}, {})
+        made.finish_pending()
+    assert (checkpoint_steps(tmp_path), rollback_steps(tmp_path)) == ([1, 3], [1])
+    save(made, 4)
+    assert checkpoint_steps(tmp_path) == [4]
+
+
+def test_checkpoint_is_overdue_if_the_next_step_would_end_after_the_interval(tmp_path: Path) -> None:
+    hourly = checkpoints(tmp_path)
+    assert hourly.is_overdue(3601) and not hourly.is_overdue(1800)
+    assert not checkpoints(tmp_path, every_minutes=0).is_overdue(3601)
