@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import resource
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -192,6 +193,10 @@ class Rank:
     def pid(self) -> int:
         """Return the process ID. A reply also tells the driver that Ray has placed this actor on a node."""
         return os.getpid()
+
+    def peak_host_bytes(self) -> int:
+        """Return the most host memory that this process has held."""
+        return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
     def progress(self) -> Progress:
         """Return this rank's current phase and progress counter.

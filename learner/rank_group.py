@@ -328,6 +328,10 @@ class LearnerRanks:
         free = self._call_all("release_gpu_memory", offload, limit=self._update_timeout())
         return None if None in free else min(free)
 
+    def peak_host_bytes(self) -> int:
+        """Return the most host memory that any rank has held."""
+        return max(self._call_all("peak_host_bytes", limit=self._sync_timeout()))
+
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
         """Label the current weights with the number `version`, and return the list of tensors that samplers will get.
 

@@ -132,11 +132,11 @@ class TrainingLoop:
         with self.run.signals.deferred(), gc_reduced(GC_OBJECTS):
             self.run.signals.check()
             self.publish_start()
-            self._run_pilot_if_due()
+            self.run_pilot_if_due()
             self.run.accountant.switch(account.OTHER)
             if self.state.step:
                 self.time_limit.check()
-            self._evaluate_if_due()
+            self.evaluate_if_due()
             self.run.times.mark(EVALUATION)
             self._apply_guard_actions()
             if self.state.step and self._eval_metrics:  # A checkpoint saved on a signal lacks this evaluation.
@@ -300,7 +300,7 @@ class TrainingLoop:
                 self.run.handover.to_samplers(self.weights, self.weights.version)
                 check.verify(self.state.step)
 
-    def _run_pilot_if_due(self) -> None:
+    def run_pilot_if_due(self) -> None:
         """Run the pilot, and adopt its completion limit. Only the requests for training and the export depend on it."""
         if self.state.step == origin_step(self.run_dir.path) and is_pilot_due(self.config):
             run_pilot(self.run, self.rollout, self.log, self.state.step, self.weights.version)
@@ -311,7 +311,7 @@ class TrainingLoop:
         """Evaluate if that is due, and pass the finished step to the user's callbacks, even if the run is stopping."""
         try:
             self.run.signals.check()
-            self._evaluate_if_due()
+            self.evaluate_if_due()
             if self.run.callbacks.functions:
                 self._await_grades()
         finally:
@@ -319,9 +319,9 @@ class TrainingLoop:
         self.time_limit.step_seconds = metrics["time/step_seconds"]
         self.time_limit.check()
         if (self.run.callbacks.stop_step or self.time_limit.is_reached) and not self._eval_metrics:
-            self._evaluate_if_due()
+            self.evaluate_if_due()
 
-    def _evaluate_if_due(self) -> None:
+    def evaluate_if_due(self) -> None:
         """Evaluate the policy and log the results, if an evaluation is scheduled or the collapse guard asks for one."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
@@ -415,7 +415,7 @@ class TrainingLoop:
             if self.state.step < self.run.last_step:
                 self.stop_reason = self.guard.reason
             if not self._eval_metrics:
-                self._evaluate_if_due()
+                self.evaluate_if_due()
         if self.guard.first_reusable_attempt == self.run_dir.info.incarnation and self.config.data.groups is None:
             self.scheduler.recovered = {}  # They came from policies trained with other settings.
         if self.actors.learner is not None:

@@ -30,6 +30,7 @@ from .models import PROMPT_TOKENS
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
     from quorum.orchestration.cluster.actors import OpenActors
+    from quorum.orchestration.driver.attempts import Attempts
     from quorum.orchestration.driver.loop import TrainingLoop
 
 ANSWER_SECONDS = 900.0
@@ -203,6 +204,14 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     `open_stack` is an optional function that starts the run's Ray actors. It can supply a simulated learner, for
     example.
     """
+    with open_attempts(config, open_stack) as attempts, attempts.open() as loop:
+        loop.publish_start()
+        yield loop
+
+
+@contextmanager
+def open_attempts(config: RunConfig, open_stack: OpenActors | None = None) -> Iterator[Attempts]:
+    """Check and create a run, whose first attempt starts its actors. The arguments are those of `training_loop`."""
     from quorum.orchestration.cluster.actors import open_run_actors
     from quorum.orchestration.driver.attempts import Attempts
     from quorum.orchestration.driver.settings import RunSettings
@@ -221,9 +230,8 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
         settings = RunSettings(config, run_dir, checked)
         attempts = Attempts(settings, run_dir, checked, display, signals, open_stack or open_run_actors)
         try:
-            with attempts, attempts.open() as loop:
-                loop.publish_start()
-                yield loop
+            with attempts:
+                yield attempts
         except (ResourceError, RolloutError, WeightSyncError) as error:
             if advice := tensor_parallel_advice(config):
                 error.add_note(advice)

@@ -1,6 +1,6 @@
-"""`quorum bench run`: time real training steps of a user's configuration with several numbers of samplers.
+"""`quorum bench run`: rehearse a user's job, and time its training steps with several numbers of samplers.
 
-The benchmark uses the same training loop as `quorum train`, without evaluations, checkpoints or experiment trackers.
+The benchmark uses the settings and the training loop of `quorum train`, without guard actions or experiment trackers.
 
 If possible, a single run measures every number of samplers. It starts with the largest number and removes samplers
 after each measurement. This is faster than adding samplers, which take time to start. It also shows immediately whether
@@ -18,44 +18,55 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 from quorum.configs.choices import Choice, describe_choices
+from quorum.configs.run_sections import OPEN_END
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.data.model_files import check_model_dir
 from quorum.orchestration.cluster.resources import ResourcePlan
 from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampler_count
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.reporting.utilization import count_devices
+from quorum.orchestration.planning.disk import check_disk_space
 from quorum.orchestration.planning.estimate import busy_rate, measured_cost
 from quorum.orchestration.planning.fit_suggestions import format_overrides
 from quorum.orchestration.planning.measured_steps import sample_run
 from quorum.orchestration.planning.tradeoffs import STEP_SIZE
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.choosers.draft import COMPLETION
+from quorum.orchestration.setup.preflight import of_known_length
 from quorum.orchestration.setup.resolve import resolve
 
 from ..errors import ConfigError, StageError
 from ..utils.progress import track
-from .harness import report_progress, training_loop
+from .harness import open_attempts, report_progress, training_loop
+from .rehearsal import Rehearsal
 from .results import Figures
 from .run_summary import PHASES, Point, phase_seconds, summarize
 
-WITHOUT_SIDE_EFFECTS = (
-    "evaluation.data=[]",
-    "checkpoint.keep_best=0",
-    "guard.on_warning=[]",
-    "guard.on_alarm=[]",
-    "report.sinks=[]",
-    "report.profile_steps=[]",
-    "run.copy_to=",
-    "run.num_epochs=null",
-    "run.max_hours=null",
-    "rollout.autoscale=null",
-    "rollout.min_samplers=1",
-    "learner.schedule=constant",  # A benchmark can take more steps than the schedule covers.
-)
-"""Overrides that turn off work between steps, writes to outside services, and automatic scaling."""
+FIXED_SAMPLERS = ("rollout.autoscale=null", "rollout.min_samplers=1")
+"""Overrides that let the benchmark decide the number of samplers."""
+_WITHOUT_SIDE_EFFECTS: Mapping[str, Any] = {
+    "checkpoint.every_steps": 0,
+    "checkpoint.every_minutes": 0.0,
+    "checkpoint.keep_best": 0,
+    "checkpoint.max_models_gb": 0.0,
+    "guard.on_warning": (),
+    "guard.on_alarm": (),
+    "report.sinks": (),
+    "report.profile_steps": (),
+    "run.copy_to": "",
+    "run.baseline_dir": "",
+    "run.num_epochs": None,
+    "run.max_hours": None,
+    "learner.schedule": "constant",  # A benchmark can take more steps than the schedule covers.
+}
+_FOLLOW_LENGTH = ("evaluation.max_prompts", "evaluation.completions_per_prompt", "checkpoint.export")
+"""Settings that Quorum must not choose again for the benchmark's few steps."""
 WORKLOAD = (*STEP_SIZE, "rollout.completions_per_prompt", "learner.lora.rank")
 """Settings that Quorum must not choose differently for a smaller layout."""
 POLL_SECONDS = 0.05
@@ -67,13 +78,26 @@ StepMetrics = Mapping[str, float]
 class Layout:
     """One variant of the benchmarked configuration, with a specific number of samplers."""
 
-    config: RunConfig
+    job: RunConfig
+    """The settings with which `quorum train` would start."""
     overrides: tuple[str, ...]
     """The setting overrides to pass to `quorum train` to get this configuration."""
+    provisional: tuple[Choice, ...] = ()
+    """The limits that the pilot may lower."""
+
+    @property
+    def config(self) -> RunConfig:
+        """The settings of the benchmark's run."""
+        return without_side_effects(self.job)
 
     @property
     def num_samplers(self) -> int:
         return self.config.rollout.num_started
+
+
+def without_side_effects(job: RunConfig) -> RunConfig:
+    """Turn off a job's scheduled saves, guard actions, limits and writes to outside services."""
+    return changed(job, {name: attrgetter(name)(job) for name in _FOLLOW_LENGTH} | dict(_WITHOUT_SIDE_EFFECTS))
 
 
 def measure(
@@ -100,12 +124,16 @@ def measure(
         StageError: A stage failed, or a sampler was lost during the measured steps.
     """
     report_progress("checking the configuration, model and data")
+    rehearsal = Rehearsal()
     layouts = plan_layouts(config, overrides, samplers)
-    largest = layouts[0].config
-    if staleness := largest.rollout.max_off_policy_steps:
+    largest = layouts[0]
+    if staleness := largest.job.rollout.max_off_policy_steps:
         warm_up += staleness + 1
+    is_rehearsed = largest.job.run.mode == "train"
     points: list[Point] = []
-    with scratch_folder(largest.run_path, keep) as root:
+    plans: list[ResourcePlan] = []
+    limit: dict[str, int] = {}
+    with scratch_folder(largest.job.run_path, keep) as root:
         runs = []
         for group in group_by_run(layouts):
             # The extra steps are never taken. They keep asynchronous samplers busy during the last measured step.
@@ -116,12 +144,30 @@ def measure(
         for group, run_config in runs[1:]:
             report_progress(f"checking the run with {sampler_count(group[0].num_samplers)}")
             check_run(run_config)
+        if is_rehearsed:
+            check_disk_space(of_known_length(largest.job), check_model_dir(largest.job.model))
         for group, run_config in track(runs, "runs", lambda run: run[1].run.num_steps):
             report_progress(f"starting a run with {sampler_count(group[0].num_samplers)}")
-            with training_loop(run_config) as loop:
+            is_first = is_rehearsed and group[0] is largest
+            with _open_loop(changed(run_config, limit), rehearsal if is_first else None, largest.provisional) as loop:
                 points += [_measure_layout(loop, layout, steps, warm_up) for layout in group]
-                plan = loop.actors.plan
-    return summarize(largest, points, device=plan.device, is_colocated=plan.colocate)
+                plans.append(loop.actors.plan)
+                limit = {COMPLETION: loop.config.rollout.max_completion_tokens}
+    figures = summarize(changed(largest.config, limit), points, device=plans[0].device, is_colocated=plans[0].colocate)
+    if not is_rehearsed:
+        return figures
+    whole_run = rehearsal.figures(largest.job, fmean(points[0].step_seconds), plans[0].total_gpus)
+    return {**figures, "whole_run": {**whole_run, "max_completion_tokens": limit[COMPLETION]}}
+
+
+@contextmanager
+def _open_loop(config: RunConfig, rehearsal: Rehearsal | None, provisional: Sequence[Choice]) -> Iterator[TrainingLoop]:
+    if rehearsal is None:
+        with training_loop(config) as loop:
+            yield loop
+    else:
+        with open_attempts(config) as attempts, rehearsal.open(attempts, provisional) as loop:
+            yield loop
 
 
 def refuse_train_only(source: str | None, overrides: Sequence[str]) -> None:
@@ -130,12 +176,16 @@ def refuse_train_only(source: str | None, overrides: Sequence[str]) -> None:
 
 
 def step_choices(choices: Sequence[Choice]) -> list[Choice]:
-    """Print and return the automatic choices that affect a training step."""
+    """Print the automatic choices that affect a training step, and return them without the pilot's upper limit."""
     others = ("evaluation.", "guard.", "checkpoint.", "cluster.cpus_per_")  # Each layout divides the cores anew.
     kept = [one for one in choices if not one.setting.startswith(others)]
     for line in describe_choices(kept):
         report_progress(line)
-    return kept
+    return [one for one in kept if one.kind != "provisional"]
+
+
+def provisional_choices(choices: Sequence[Choice]) -> tuple[Choice, ...]:
+    return tuple(one for one in choices if one.kind == "provisional")
 
 
 def plan_layouts(source: str | None, overrides: Sequence[str], samplers: Sequence[int]) -> list[Layout]:
@@ -149,27 +199,31 @@ def plan_layouts(source: str | None, overrides: Sequence[str], samplers: Sequenc
     """
     refuse_train_only(source, overrides)
     # With wider samplers, the requested numbers would need more GPUs.
-    run = resolve(source, overrides, keep_placement=bool(samplers))
+    run = resolve(source, overrides, keep_placement=bool(samplers), with_pilot=True)
     base = run.config
     # Every layout gets the settings that training would choose, so that all do the same work.
     fixed = [f"{name}={attrgetter(name)(base)}" for name in WORKLOAD]
-    overrides = [*overrides, *(one.override for one in step_choices(run.choices)), *fixed]
+    chosen = [one.override for one in step_choices(run.choices) if one.value != OPEN_END]
+    if not samplers:
+        counts = {"rollout.num_samplers": base.rollout.num_samplers, "learner.num_ranks": base.learner.num_ranks}
+        words = () if base.rollout.fleet else tuple(format_overrides(base, counts).split())
+        job = changed(base, {"rollout.autoscale": None, "rollout.min_samplers": 1})
+        return [Layout(job, words, provisional_choices(run.choices))]
     if base.rollout.fleet:
-        if samplers:
-            raise ConfigError(
-                "--samplers cannot be used, because the setting rollout.fleet already fixes the number of samplers of "
-                "each kind. Leave out --samplers to measure those samplers, or set rollout.fleet=[]."
-            )
-        return [Layout(resolve(source, [*overrides, *WITHOUT_SIDE_EFFECTS]).config, ())]
+        raise ConfigError(
+            "--samplers cannot be used, because the setting rollout.fleet already fixes the number of samplers of "
+            "each kind. Leave out --samplers to measure those samplers, or set rollout.fleet=[]."
+        )
     is_colocated = base.cluster.colocate and run.machine is not None and run.machine.device == "cuda"
     ranks = base.learner.num_ranks
-    if samplers and base.cluster.num_gpus and any(choice.setting == "learner.num_ranks" for choice in run.choices):
+    if base.cluster.num_gpus and any(choice.setting == "learner.num_ranks" for choice in run.choices):
         ranks = max(1, min(ranks, base.cluster.num_gpus - max(samplers) * base.rollout.tensor_parallel_size))
     layouts = []
-    for count in sorted(set(samplers or [base.rollout.num_samplers]), reverse=True):
+    for count in sorted(set(samplers), reverse=True):
         num_ranks = count * base.rollout.tensor_parallel_size if is_colocated else ranks
         words = tuple(format_overrides(base, {"rollout.num_samplers": count, "learner.num_ranks": num_ranks}).split())
-        layouts.append(Layout(resolve(source, [*overrides, *WITHOUT_SIDE_EFFECTS, *words]).config, words))
+        resized = resolve(source, [*overrides, *chosen, *fixed, *FIXED_SAMPLERS, *words], with_pilot=True)
+        layouts.append(Layout(resized.config, words, provisional_choices(resized.choices)))
     return layouts
 
 

@@ -275,7 +275,28 @@ def format_summary(figures: Mapping[str, Any]) -> str:
     """Return a table with one row per number of samplers, followed by the bottleneck and the advice."""
     lines = [format_table(_table_rows(figures["points"]), of_numbers=True), "", _describe_bottleneck(figures)]
     lines += [f"  {sentence}" for sentence in figures["advice"]]
-    return "\n".join(lines + tradeoff_lines(figures["tradeoffs"]))
+    lines += tradeoff_lines(figures["tradeoffs"])
+    if "whole_run" in figures:
+        lines += ["", *_describe_whole_run(figures["whole_run"])]
+    return "\n".join(lines)
+
+
+def _describe_whole_run(run: Mapping[str, Any]) -> Iterator[str]:
+    gpu_hours = f" and {run['gpu_hours']:,.2f} GPU-hours" if run["gpu_hours"] else ""
+    yield (
+        f"At these speeds, the whole run takes {run['hours']:,.2f} hours{gpu_hours}, for "
+        f"{counted(run['num_steps'], 'step')} with a limit of {run['max_completion_tokens']:,} tokens."
+    )
+    yield "  " + ", ".join(f"{name} {seconds / 60:,.1f} min" for name, seconds in run["seconds"].items())
+    yield f"  A restart of the learner from a checkpoint takes {run['restart_seconds']:,.0f} s."
+    memory = run["peak_memory"]
+    on_gpu = ""
+    if "rank_gpu_bytes" in memory:
+        on_gpu = f"{memory['rank_gpu_bytes'] / 1e9:.1f} GB of its GPU ({memory['rank_gpu_share']:.0%}) and "
+    yield (
+        f"  With sequences of {run['longest_tokens']:,} tokens, a learner rank's peak memory is {on_gpu}"
+        f"{memory['rank_host_bytes'] / 1e9:.1f} GB of its host."
+    )
 
 
 def format_chart_page(figures: Mapping[str, Any], title: str, machine: str) -> str:

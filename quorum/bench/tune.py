@@ -10,17 +10,20 @@ import math
 import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.choices import Choice
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.orchestration.cluster.running_cluster import nodes_at
 from quorum.orchestration.planning.capacity import memory_limit
 from quorum.orchestration.planning.shape import read_shape
 from quorum.orchestration.records.run_dir import cannot_create_error
 from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.choosers.draft import COMPLETION
 
 from ..errors import Interrupted, StageError
 from ..stats import Interval
@@ -29,7 +32,7 @@ from ..utils.signals import StopSignals
 from ..utils.terminal import format_table
 from .harness import report_progress, tensor_parallel_advice
 from .results import Figures
-from .run import refuse_train_only, scratch_folder, step_choices
+from .run import provisional_choices, refuse_train_only, scratch_folder, step_choices
 from .tune_candidates import SearchSpace, as_overrides
 from .tune_speedup import GENERATED, STEP, Timing, seconds_for, speedup_interval
 from .tune_trial import TrialRequest, run_trial
@@ -195,7 +198,8 @@ def tune(
     """
     deadline, numbers = time.monotonic() + 60 * budget, count(1)
     report_progress("checking the configuration, model and data")
-    space, chosen = _search_space(config, overrides)
+    space, choices = _search_space(config, overrides)
+    chosen = [*overrides, *(choice.override for choice in step_choices(choices))]
     if space.plan.device == "cuda":
         warm_up = max(warm_up, GPU_WARM_UP)
     if staleness := space.base.rollout.max_off_policy_steps:
@@ -206,8 +210,14 @@ def tune(
         except OSError as error:
             raise cannot_create_error(root, str(error.strerror)) from error
 
+        if provisional := provisional_choices(choices):
+            pilot = TrialRequest(config, chosen, root / "pilot", steps, warm_up, provisional)
+            limit = _pilot_limit(pilot, deadline - time.monotonic())
+            space = replace(space, base=changed(space.base, {COMPLETION: limit}))
+            chosen.append(f"{COMPLETION}={limit}")
+
         def measure(candidate: RunConfig, seconds: float) -> Timing:
-            words = [*overrides, *chosen, *space.overrides(candidate)]
+            words = [*chosen, *space.overrides(candidate)]
             return run_trial(TrialRequest(config, words, root / f"trial-{next(numbers)}", steps, warm_up), seconds)
 
         tuner = Tuner(space, measure, lambda: deadline - time.monotonic())
@@ -220,15 +230,24 @@ def tune(
             raise
 
 
-def _search_space(source: str | None, overrides: Sequence[str]) -> tuple[SearchSpace, list[str]]:
-    """Check the configuration. Return its search space, and its automatic choices as overrides."""
+def _pilot_limit(request: TrialRequest, seconds: float) -> int:
+    """Run the pilot once for all trials, and return the completion limit with which training would run."""
+    report_progress("running the pilot, which chooses the completion limit")
+    try:
+        return int(run_trial(request, seconds)[COMPLETION])
+    except TimeoutError as error:
+        raise StageError(f"The pilot did not finish. {error} Raise --budget, or set {COMPLETION}.") from error
+
+
+def _search_space(source: str | None, overrides: Sequence[str]) -> tuple[SearchSpace, Sequence[Choice]]:
+    """Check the configuration. Return its search space and its automatic choices."""
     refuse_train_only(source, overrides)
-    run = check_run(source, overrides, purpose="preview")
+    run = check_run(source, overrides, purpose="preview", with_pilot=True)
     base, checked = run.config, run.checked
     limit = memory_limit(base, checked.plan, checked.model, checked.train.longest, checked.gpus)
     shape, hardware = (limit.shape, limit.hardware) if limit else (read_shape(base.model), None)
     space = SearchSpace(base, checked.plan, shape, checked.train.longest, hardware, nodes_at(base.cluster.address))
-    return space, [choice.override for choice in step_choices(run.choices)]
+    return space, run.choices
 
 
 def format_tuning(figures: Mapping[str, Any]) -> str:

@@ -12,15 +12,19 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from quorum.configs.choices import Choice
 from quorum.configs.sections import changed
+from quorum.orchestration.setup.choosers.draft import COMPLETION
 from quorum.orchestration.setup.resolve import resolve
 
 from ..errors import QuorumError, StageError, one_line
 from ..utils.signals import signals_postponed
 from .harness import BenchProcess, training_loop
-from .run import WITHOUT_SIDE_EFFECTS, check_undisturbed
+from .rehearsal import run_pilot
+from .run import FIXED_SAMPLERS, check_undisturbed, without_side_effects
 from .tune_speedup import UPDATES, Timing, timing_of
 
+_WITHOUT_EVALUATION = ("evaluation.data=[]", "checkpoint.keep_best=0", "guard.on_warning=[]", "guard.on_alarm=[]")
 STOP_SECONDS = 10.0
 """The time in which a trial may release its actors and withdraw its request for nodes, before it is killed."""
 
@@ -34,6 +38,8 @@ class TrialRequest:
     run_dir: Path
     steps: int
     warm_up: int
+    provisional: Sequence[Choice] = ()
+    """With such limits, the trial only runs the pilot, and returns the completion limit under its setting's name."""
 
 
 def run_trial(request: TrialRequest, seconds: float) -> Timing:
@@ -76,11 +82,17 @@ def serve_trial(pipe: Connection, request: TrialRequest) -> None:
     """Run in the child process: take the steps, and send their timing or the message of an error."""
     os.setsid()  # Only the parent gets Ctrl-C. A second signal would interrupt this run's cleanup.
     try:
-        config = resolve(request.source, [*request.overrides, *WITHOUT_SIDE_EFFECTS]).config
+        limits = [choice.override for choice in request.provisional]
+        job = resolve(request.source, [*request.overrides, *limits, *FIXED_SAMPLERS, *_WITHOUT_EVALUATION]).config
+        config = without_side_effects(job)
         num_steps = request.warm_up + request.steps
         # The extra steps are never taken. They keep asynchronous samplers busy during the last measured step.
         planned = num_steps + config.rollout.max_off_policy_steps
         with training_loop(changed(config, {"run.dir": str(request.run_dir), "run.num_steps": planned})) as loop:
+            if request.provisional:
+                run_pilot(loop, request.provisional)
+                pipe.send({COMPLETION: loop.config.rollout.max_completion_tokens})
+                return
             rows = [loop.step() for _ in range(num_steps)][request.warm_up :]
             check_undisturbed(rows, loop.actors.plan.num_samplers, request.warm_up)
             if config.run.mode == "train" and not any(row[UPDATES] for row in rows):

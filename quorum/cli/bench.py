@@ -28,7 +28,7 @@ GSM8K = "pipeline --workload gsm8k"
 TRL_NATURAL = "pipeline --against trl --workload"
 NATURAL_WORKLOADS = ("natural", "natural-defaults", "gsm8k", "gsm8k-defaults")
 BENCHES = {
-    RUN: ("run", "training speed of your CONFIG for each number of samplers, locally or on a cluster"),
+    RUN: ("run", "a rehearsal of your CONFIG, and its speed for each number of samplers, locally or on a cluster"),
     TUNE: ("tune", "the fastest settings for your CONFIG that leave its training unchanged"),
     "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
     "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer and vLLM"),

@@ -165,8 +165,6 @@ def test_small_cpu_host_gets_lora_in_training_and_in_the_benchmark(tmp_path, mon
     config = check_run(DEFAULTS, words, None).config
     assert (config.learner.lora.rank, config.learner.learning_rate) == (16, 5e-5)
     sections = {"learner", "rollout", "data", "voting"}
-    # A benchmark holds out no prompts, and has no pilot.
-    config = check_run(DEFAULTS, [*words, "evaluation.data=[]"], purpose="preview").config
     assert plan_layouts(DEFAULTS, words, [])[0].config.model_dump(include=sections) == config.model_dump(
         include=sections
     )

@@ -24,7 +24,7 @@ from quorum.orchestration.driver.export_model import export as export_run
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.guard.guard import DETECTORS, Reading
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
-from quorum.orchestration.records.checkpoint import Checkpoints, checkpoint_steps
+from quorum.orchestration.records.checkpoint import checkpoint_steps, rollback_steps
 from quorum.orchestration.records.fork_record import start_step
 from quorum.orchestration.records.jsonl import is_evaluation, read_ledger
 from quorum.orchestration.records.model_history import model_path, model_steps
@@ -293,17 +293,12 @@ def test_next_step_generates_before_the_run_waits_for_an_evaluations_grades(worl
     assert json.loads(next(world.run.glob("checkpoints/step-000002/**/weights")).read_text())[0] == 95
 
 
-def test_saves_by_the_clock_never_change_a_rollbacks_target(world, monkeypatch):
-    words = ["run.num_steps=6", "evaluation.every_steps=2", "checkpoint.export=last", "checkpoint.keep=1"]
+def test_saves_by_the_clock_neither_are_nor_displace_a_rollbacks_target(world):
+    words = ["run.num_steps=6", "evaluation.every_steps=4", "checkpoint.export=last", "checkpoint.keep=1"]
     words += ["guard.detectors=[scripted]", "guard.on_alarm=[rollback]"]
-    world.script, ledgers, saved = {1: 30, 2: 60, 3: 60, 4: 40}, [], []
-    call_after(monkeypatch, Checkpoints, "save", lambda _, state, *__: saved.append(state.step))
-    for name, minutes in (("never", 0), ("always", 1e-9)):
-        world.alarm_at = 4
-        assert 3 not in saved
-        world.start(name, *words, f"checkpoint.every_minutes={minutes}")
-        ledgers.append([(row.branch, row.step, row.group_id) for row in read_ledger(world.run)])
-    assert 3 in saved and ledgers[0] == ledgers[1] and read_info(world.run).branch == 1
+    world.kill_at = 3
+    world.start("run", *words, "checkpoint.every_steps=2", "checkpoint.every_minutes=1e-9")
+    assert (checkpoint_steps(world.run), rollback_steps(world.run)) == ([2, 3], [2])
 
 
 def test_fork_that_collapses_exports_its_unevaluated_starting_point(world):

@@ -96,12 +96,13 @@ def test_ranks_on_separate_gpus_keep_the_count_that_training_would_choose(machin
     assert counts_by_run(layouts) == [[2, 1]]
 
 
-def test_evaluation_trackers_uploads_and_autoscaling_are_turned_off(machine: dict[str, int]) -> None:
+def test_guard_actions_trackers_uploads_and_autoscaling_are_turned_off(machine: dict[str, int]) -> None:
     words = ["report.sinks=[wandb]", "run.copy_to=file:///copy", "rollout.autoscale={min_samplers: 2, max_samplers: 4}"]
     words += ["evaluation.every_steps=2", "checkpoint.keep_best=2", "guard.on_alarm=[rollback]"]
     [layout] = plan_layouts("demo", [*words, "rollout.min_samplers=2"], [1])
     config = layout.config
-    assert not (config.report.sinks or config.run.copy_to or config.rollout.autoscale or config.evaluation.data)
+    assert not (config.report.sinks or config.run.copy_to or config.rollout.autoscale or config.guard.actions)
+    assert config.evaluation.data and layout.job.guard.actions
 
 
 @pytest.mark.parametrize(

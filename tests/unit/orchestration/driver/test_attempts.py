@@ -211,7 +211,7 @@ def test_run_ended_by_empty_steps_can_still_be_checkpointed() -> None:
     loop.config, loop.clock, loop.state = run_config(), StepClock(), replace(state(40), num_empty_steps=4)
     loop.actors = SimpleNamespace(plan=SimpleNamespace(colocate=False), pool=None, learner=None)
     loop.run, loop.stop_reason = Mock(signals=StopSignals()), ""
-    loop.time_limit = SimpleNamespace(is_reached=False)
+    loop.time_limit, loop._awaits_grades = SimpleNamespace(is_reached=False), False
     loop.weights = SimpleNamespace(version=40, syncs=[])
     with pytest.raises(StageError, match="5 steps in a row"):
         loop._learn(StepVote())
