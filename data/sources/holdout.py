@@ -26,8 +26,8 @@ from .questions import read_whole_question
 
 FRACTION = 0.1
 MAX_QUESTIONS = 200
-MIN_STORED_BYTES = 1 << 22
-"""Only the split of a data set of at least this size is stored. Less data is divided within a second."""
+MIN_STORED_BYTES = 1 << 17
+"""Only the split of a data set of at least this size is stored. A start asks for it about ten times."""
 _RANK_BYTES = 8
 _IRRELEVANT_SETTINGS = {"path", "part", "share", "references", "extractor", "system_prompt", "prompt_suffix"}
 

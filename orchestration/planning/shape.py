@@ -148,13 +148,21 @@ class ModelShape:
         return self.adapter_parameters(lora) if lora.rank else self.num_parameters
 
 
+_KNOWN_SHAPES: dict[tuple[str, str, bool], ModelShape] = {}
+"""The results of `read_shape`, which builds the model and which many choosers and checks call."""
+
+
 def read_shape(model: ModelSection) -> ModelShape:
     """Read a model's dimensions from its config.json.
 
     Raises:
         DataError: the configuration cannot be read, or does not describe a causal language model.
     """
-    return shape_of(read_model_config(model), model.path, trust_remote_code=model.trust_remote_code)
+    config = read_model_config(model)
+    key = model.path, config.to_json_string(use_diff=False), model.trust_remote_code
+    if key not in _KNOWN_SHAPES:
+        _KNOWN_SHAPES[key] = shape_of(config, model.path, trust_remote_code=model.trust_remote_code)
+    return _KNOWN_SHAPES[key]
 
 
 def read_model_config(model: ModelSection) -> Any:

@@ -43,6 +43,7 @@ def test_untraceable_model_is_named_and_recomputes_every_layer(tmp_path, monkeyp
 
     monkeypatch.setattr("transformers.models.bloom.modeling_bloom.BloomMLP.forward", branch_on_weights)
     monkeypatch.setattr("quorum.learner.model.layer_memory._KNOWN_MODELS", {})
+    monkeypatch.setattr("quorum.orchestration.planning.shape._KNOWN_SHAPES", {})
     run = check_run(DEFAULTS, [*words_for(tmp_path, monkeypatch, BLOOM), *given])
     assert run.config.learner.gradient_checkpointing == expected
     [note] = [note for note in run.checked.notes if "cannot be traced" in note]
