@@ -49,9 +49,10 @@ class ReadAhead:
 
     async def _send_all(self) -> None:
         try:
+            await asyncio.sleep(BATCH_SECONDS)
             while self._unsent:
-                await asyncio.sleep(BATCH_SECONDS)
-                await asyncio.wait_for(self._send_batch(), REPLY_SECONDS)
+                sending = asyncio.wait_for(self._send_batch(), REPLY_SECONDS)
+                await asyncio.gather(sending, asyncio.sleep(BATCH_SECONDS))
         except Exception as error:  # noqa: BLE001 - The driver notices and replaces a failed voting worker.
             _LOG.debug(f"{self._worker.name} did not read answers ahead ({first_line(error)}).")
 
@@ -60,7 +61,7 @@ class ReadAhead:
 
         texts = [text for of_group in self._unsent.values() for text in of_group]
         self._unsent.clear()
-        if not texts:
+        if not texts:  # Their groups have just ended.
             return
         if self._actor is None:
             self._actor = await asyncio.to_thread(ray.get_actor, *self._worker)
