@@ -88,7 +88,7 @@ def has_hash(path: Path, expected: str) -> bool:
     import xxhash
 
     with path.open("rb") as file:
-        return XXH3 + hashlib.file_digest(file, xxhash.xxh3_128).hexdigest() == expected  # type: ignore[arg-type]
+        return XXH3 + hashlib.file_digest(file, xxhash.xxh3_128).hexdigest() == expected
 
 
 def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mapping[str, Any]) -> Path:

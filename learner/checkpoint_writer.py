@@ -78,7 +78,7 @@ def _write(state: Any, path: Path) -> str:
     """Write `state` as `torch.save` does, and return the file's checksum. That replaces the slower CRCs of the zip."""
     with path.open("wb") as file, serialization.patch("save.compute_crc32", False):
         hashing = _HashingFile(file)
-        torch.save(state, hashing)  # type: ignore[arg-type]
+        torch.save(state, hashing)
     return XXH3 + hashing.digest.hexdigest()
 
 

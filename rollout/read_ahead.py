@@ -51,8 +51,7 @@ class ReadAhead:
         try:
             await asyncio.sleep(BATCH_SECONDS)
             while self._unsent:
-                sending = asyncio.wait_for(self._send_batch(), REPLY_SECONDS)
-                await asyncio.gather(sending, asyncio.sleep(BATCH_SECONDS))
+                await asyncio.gather(self._send_batch(), asyncio.sleep(BATCH_SECONDS))
         except Exception as error:  # noqa: BLE001 - The driver notices and replaces a failed voting worker.
             _LOG.debug(f"{self._worker.name} did not read answers ahead ({first_line(error)}).")
 
@@ -61,8 +60,6 @@ class ReadAhead:
 
         texts = [text for of_group in self._unsent.values() for text in of_group]
         self._unsent.clear()
-        if not texts:  # Their groups have just ended.
-            return
         if self._actor is None:
-            self._actor = await asyncio.to_thread(ray.get_actor, *self._worker)
-        await self._actor.read_ahead.remote(texts)
+            self._actor = await asyncio.wait_for(asyncio.to_thread(ray.get_actor, *self._worker), REPLY_SECONDS)
+        await asyncio.wait_for(self._actor.read_ahead.remote(texts), REPLY_SECONDS)

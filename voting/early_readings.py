@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections import OrderedDict
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import replace
 
 from .extract import BoundExtractor, Reading
@@ -22,8 +21,7 @@ class EarlyReadings:
 
     def add(self, extract: BoundExtractor, text: str) -> None:
         """Read `text` and keep the result."""
-        with suppress(Exception):  # The vote reads the text again, and records the error as its outcome.
-            self._readings[_key(extract, text)] = extract.read(text)
+        self._readings[_key(extract, text)] = extract.read(text)
         if len(self._readings) > MAX_READINGS:
             self._readings.popitem(last=False)
 

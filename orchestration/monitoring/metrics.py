@@ -161,7 +161,7 @@ time/check_seconds | seconds | Time spent checking that the samplers compute wit
 time/wait_seconds | seconds | Remaining time of the step, spent on bookkeeping between phases
 time/host_wait_seconds | seconds | Part of the step in which the learner waited for the driver, the log or voting
 time/evaluation_seconds | seconds | Time spent evaluating since the previous step; not part of the step time
-time/save_seconds | seconds | Time spent waiting for checkpoints and model folders since the previous step; not part of the step time
+time/save_seconds | seconds | Time spent waiting for saves since the previous step; not part of the step time
 time/bubble_share | share | Fraction of time that samplers and learner ranks were idle; not logged if they share GPUs
 time/tokens_per_second_per_device | tokens/s | Completion tokens generated per second of the whole step, per device
 copy/lag_seconds | seconds | Time since the start of the last complete upload; logged only with run.copy_to

@@ -47,7 +47,7 @@ def test_invalid_export_fails_immediately(undisturbed: Path, tmp_path: Path) -> 
 @pytest.mark.slow
 def test_exported_checkpoint_equals_the_final_model(undisturbed: Path, tmp_path: Path) -> None:
     """The copy of the run claims a GPU cluster that has ended, so one local rank converts and exports it."""
-    run = shutil.copytree(undisturbed, tmp_path / "ended")
+    run = shutil.copytree(undisturbed, tmp_path / "ended", ignore=shutil.ignore_patterns("models"))
     make_earlier(run)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
