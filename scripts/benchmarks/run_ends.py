@@ -36,6 +36,8 @@ SETTINGS = (
     "learner.skip.zero_gradient=false",
     "evaluation.max_prompts=10",
     "evaluation.completions_per_prompt=2",
+    "evaluation.greedy=never",
+    "guard.on_alarm=[]",
     "checkpoint.best_metric=eval/agreement_mean",
 )
 PROCESSES = {"engine_host_seconds": "engine_host", "engine_core_seconds": "EngineCore"}
