@@ -35,6 +35,7 @@ class ProseOptions(FakeOptions):
 
     solutions: str = ""
     """The path of GSM8K's JSONL file."""
+    seconds: float = GENERATION_SECONDS
 
 
 class ProseEngine(FakeEngine):
@@ -42,14 +43,15 @@ class ProseEngine(FakeEngine):
 
     def __init__(self, settings: SamplerSettings, options: ProseOptions) -> None:
         super().__init__(settings, options)
+        self._seconds = options.seconds
         self._texts = read_solutions(Path(options.solutions))
 
     def _create_completion(self, request: GroupRequest, index: int, version: int) -> Any:
-        step, place = divmod(request.key.group_id, NUM_PROMPTS)
-        text = self._texts[place * GROUP_SIZE + index] + " " * step  # No cache can serve a later step.
+        repeat, place = divmod(request.key.group_id, NUM_PROMPTS)
+        text = self._texts[place * GROUP_SIZE + index] + " " * repeat  # No cache can serve a repeated text.
         running = super()._create_completion(request, index, version)
         running.whole = replace(running.whole, text=text)
-        running.seconds = GENERATION_SECONDS * random.Random(request.seed + index).random()
+        running.seconds = self._seconds * random.Random(request.seed + index).random()
         return running
 
 
@@ -69,13 +71,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("solutions", type=Path, help="GSM8K's test or training file")
     parser.add_argument("--steps", type=int, default=5, help="after one warm-up")
+    parser.add_argument("--scale", type=int, default=1, help="multiplies the groups and the time of generation")
     parser.add_argument("overrides", nargs="*", help="settings, as section.name=value")
     options = parser.parse_intermixed_args()
     os.environ["PYTHONPATH"] = str(ROOT)  # The workers import this module.
+    num_prompts, seconds = options.scale * NUM_PROMPTS, options.scale * GENERATION_SECONDS
     steps: list[Any] = []
     with folder() as root:
         prompts = root / "prompts.jsonl"
-        prompts.write_text("".join(json.dumps({"prompt": f"Calculate {n} + 2."}) + "\n" for n in range(NUM_PROMPTS)))
+        prompts.write_text("".join(json.dumps({"prompt": f"Calculate {n} + 2."}) + "\n" for n in range(num_prompts)))
         settings = [
             f"run.dir={root / 'run'}",
             "run.mode=rollout_only",
@@ -84,8 +88,8 @@ def main() -> None:
             f"model.path={ROOT / 'data/demo/guessing'}",
             f"data.train.0.path={prompts}",
             "data.max_prompt_tokens=24",
-            f"rollout.engine={{name: prose, options: {{solutions: {options.solutions.absolute()}}}}}",
-            f"rollout.prompts_per_step={NUM_PROMPTS}",
+            f"rollout.engine={{name: prose, options: {{solutions: {options.solutions.absolute()}, seconds: {seconds}}}}}",
+            f"rollout.prompts_per_step={num_prompts}",
             f"rollout.completions_per_prompt={GROUP_SIZE}",
             "rollout.max_completion_tokens=24",
             "rollout.num_samplers=1",
@@ -95,7 +99,7 @@ def main() -> None:
     rows = [step.metrics for step in steps[1:]]
     figures = {
         "vote_seconds": median(row["time/vote_seconds"] for row in rows),
-        "seconds_after_generation": median(row["time/step_seconds"] for row in rows) - GENERATION_SECONDS,
+        "seconds_after_generation": median(row["time/step_seconds"] for row in rows) - seconds,
         "voting_workers": rows[-1]["vote/num_replicas"],
     }
     print(BenchResult("vote_wait", figures, seed=0, repeats=options.steps))
