@@ -48,6 +48,7 @@ sync:
   verify_every: 50
 checkpoint:
   every_steps: 50
+  every_minutes: 0
   keep_best: 2
   best_metric: eval/health
 cluster:
