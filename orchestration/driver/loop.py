@@ -465,6 +465,9 @@ class TrainingLoop:
 
     def _begin_save(self, *, is_spare: bool = False) -> None:
         """Begin a checkpoint. The learner writes its files while training continues."""
+        ranking = self._ranking()
+        if self.checkpoints.rank_pending(self.state.step, ranking):
+            return
         self.log.flush()
         self.run.display.phase("checkpoint", f"after {counted(self.state.step, 'step')}")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)
@@ -472,7 +475,7 @@ class TrainingLoop:
         with self.clock.between("save"), self.run.accountant.spending(account.SAVING):
             if self.run.handover.is_needed_to_save:
                 self.run.handover.to_learner(self.weights)
-            self.checkpoints.save(state, self.history.state(), self._ranking())
+            self.checkpoints.save(state, self.history.state(), ranking)
 
     def _ranking(self) -> Mapping[str, float]:
         """Return the metrics of the current step's evaluation, if any, with the value of `checkpoint.best_metric`."""

@@ -147,7 +147,7 @@ class Checkpoints:
 
         The checkpoint is not yet valid when this call returns, because the learner ranks still write its files in the
         background. A later call of `poll` or `finish_pending` completes it. Until then, a resume uses the previous
-        checkpoint. A second call for the same step only ranks the checkpoint by `values`.
+        checkpoint. If the step already has a checkpoint, the call only ranks it by `values`.
 
         Args:
             state: the loop state after `state.step` steps.
@@ -159,9 +159,6 @@ class Checkpoints:
                 completed.
         """
         final, value = self._folder / f"step-{state.step:06d}", values.get(self._section.best_metric)
-        if self._pending is not None and self._pending.final == final:
-            self._pending = replace(self._pending, value=value)
-            return
         self.finish_pending()
         if final.exists() and latest_name(self._folder.parent) == final.name:
             self._best.note(final.name, value)
@@ -185,6 +182,13 @@ class Checkpoints:
                 saving = self._learner.save(str(staging_path), {"step": state.step, "version": state.version})
             self._pending = _PendingCheckpoint(saving, final, state, value)
         self._saved_at = time.monotonic()
+
+    def rank_pending(self, step: int, values: Mapping[str, float]) -> bool:
+        """Rank the checkpoint of `step` by `values`, if it is still being written. Return whether it is."""
+        if self._pending is None or self._pending.state.step != step:
+            return False
+        self._pending = replace(self._pending, value=values.get(self._section.best_metric))
+        return True
 
     def poll(self) -> None:
         """Finish the checkpoint that is being saved, if the learner ranks are done writing its files. Otherwise return.

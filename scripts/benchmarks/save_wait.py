@@ -1,6 +1,7 @@
 """Measure how long a save blocks a learner: `python -m scripts.benchmarks.save_wait MODEL`.
 
-One real rank makes a short update in bfloat16, and then saves a model folder and a checkpoint several times.
+One real rank makes a short update in float32, and then saves a model folder in bfloat16 and a checkpoint
+several times.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def main() -> None:
     parser.add_argument("model", type=Path, help="a Hub name or a directory")
     parser.add_argument("--repeats", type=int, default=3, help="saves after the first one")
     options = parser.parse_args()
-    config = learner_config(options.model, cores=usable_cores(), rollout={"dtype": "bfloat16"}, precision="bfloat16")
+    config = learner_config(options.model, cores=usable_cores(), rollout={"dtype": "bfloat16"}, precision="float32")
     rank, plan, groups = open_rank(config, SyntheticBatch(prompts=1, k=2, tokens=8), "cpu")
     rank.step(plan, groups)
     saves = []

@@ -215,3 +215,17 @@ def test_checkpoint_is_overdue_if_the_next_step_would_end_after_the_interval(tmp
     hourly = checkpoints(tmp_path)
     assert hourly.is_overdue(3601) and not hourly.is_overdue(1800)
     assert not checkpoints(tmp_path, every_minutes=0).is_overdue(3601)
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_checkpoint_is_ranked_by_scores_that_arrive_after_its_save(tmp_path: Path, is_written: bool) -> None:
+    made = checkpoints(tmp_path, keep=1, keep_best=1)
+    save(made, 1, 0.5)
+    made.save(state(2), {}, {})
+    if is_written:
+        made.finish_pending()
+    assert made.rank_pending(2, {HEALTH: 0.9}) != is_written
+    save(made, 2, 0.9 if is_written else None)
+    assert checkpoint_steps(tmp_path) == [2]
+    save(made, 3)
+    assert checkpoint_steps(tmp_path) == [2, 3]
