@@ -101,10 +101,10 @@ def write_prompt_format(
         for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
             named = _build_export_template(tokenizer, config.data, extractor, shared, file.read_text(encoding="utf-8"))
             file.write_text(named or template, encoding="utf-8")
-    _write_generation_config(directory, config, tokenizer)
+    write_generation_config(directory, config, tokenizer)
 
 
-def _write_generation_config(directory: Path, config: RunConfig, tokenizer: Any) -> None:
+def write_generation_config(directory: Path, config: RunConfig, tokenizer: Any) -> None:
     """Write the run's sampling settings, and every token that ended its completions.
 
     The length limit is left out, because vLLM would refuse to exceed it.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shutil
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,7 @@ from pydantic import TypeAdapter
 from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import changed
-from quorum.data.exported_format import write_prompt_format
+from quorum.data.exported_format import write_generation_config, write_prompt_format
 from quorum.data.model_card import build_card, public_name
 from quorum.data.model_files import check_model_dir, load_tokenizer
 from quorum.data.prompts.preview import PromptSample, preview_first_prompt
@@ -37,7 +38,7 @@ from ..records.fork_record import read_fork
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import needs_reference
 from ..records.model_folder import FOLDER, has_model, install_model
-from ..records.model_history import copy_model, model_path, model_steps
+from ..records.model_history import link_model, model_path, model_steps
 from ..records.run_config import stored_config
 from ..records.run_dir import SAMPLE_FILE, resolve_run
 from ..records.run_reader import RunReader
@@ -126,7 +127,13 @@ def _write_files(
 ) -> None:
     """Write the weights, the prompt format and the model card to `staged`, for a model that will be at `final`."""
     if (stored := model_path(config.run_path, step)).is_dir():
-        copy_model(stored, staged)
+        is_in_run = (
+            final.resolve() == config.run_path.resolve() / FOLDER
+        )  # Elsewhere, an edit must not reach the run's files.
+        copy = link_model if is_in_run else shutil.copytree
+        copy(stored, staged)
+        if stretches_in_force(config.run_path):  # The card gives the latest sampling settings.
+            write_generation_config(staged, config, load_tokenizer(config.model.with_path(str(staged))))
     else:
         assert learner is not None, f"Step {step} has no model folder, so it needs a learner."
         learner.export(str(staged))

@@ -22,6 +22,8 @@ from ..records.checkpoint import roll_back_checkpoints, rollback_steps
 from ..records.fork_record import origin_step
 from ..records.guard_record import GuardRecord, Intervention
 from ..records.jsonl import is_evaluation
+from ..records.model_history import discard_models, model_steps
+from ..records.run_end import saved_step
 from ..setup.resume.stretch_text import stretches_in_force
 
 _LOG = logging.getLogger(__name__)
@@ -215,7 +217,7 @@ class GuardActions:
         if row.rollback_to is not None:
             raise RollbackOrdered(row.rollback_to)
         if "stop" in actions:
-            best = self._healthiest(step, verdict)
+            best = self._healthiest(step, verdict, model_steps(self._run_path))
             raise StoppedByGuard(self._stop_message(step, due, row, best), best)
 
     def _configured_actions(self, due: Sequence[str]) -> list[str]:
@@ -281,16 +283,16 @@ class GuardActions:
             incarnation=self._incarnation,
         )
 
-    def _healthiest(self, step: int, verdict: Verdict) -> int:
-        """Choose the best checkpoint from before `step` and return its step. The result 0 means the base model.
+    def _healthiest(self, step: int, verdict: Verdict, others: Sequence[int] = ()) -> int:
+        """Choose the best checkpoint, or one of the steps `others`, from before `step`.
 
-        The best checkpoint has the highest estimated accuracy. If no estimates exist, it is the last checkpoint before
-        the first sign of collapse that `verdict` reports.
+        The result 0 means the base model. The best step has the highest estimated accuracy. If no estimates exist, it
+        is the last one before the first sign of collapse that `verdict` reports.
         """
         self._finish_checkpoint()
         health = health_of_run(self._run_path, self._branch)
         origin = origin_step(self._run_path)
-        kept = [origin, *(one for one in rollback_steps(self._run_path) if one < step)]
+        kept = [origin, *(one for one in (*rollback_steps(self._run_path), *others) if one < step)]
         if not health:
             return max(one for one in kept if one <= max(verdict.healthy_until, origin))
 
@@ -318,13 +320,14 @@ class GuardActions:
 def complete_rollback(run_path: Path) -> None:
     """Apply the guard's most recent rollback to the checkpoint directory.
 
-    The restored checkpoint becomes the latest one, and the checkpoints of later steps are deleted. Nothing happens if
+    The restored checkpoint becomes the latest one, and later checkpoints and models are deleted. Nothing happens if
     the run never rolled back, or if it has saved a checkpoint since the rollback. The call may raise `StorageError`.
     """
     record = GuardRecord(run_path)
     last = record.last_rollback
     if last is not None and last.rollback_to is not None:
         roll_back_checkpoints(run_path, last.rollback_to, record.branch)
+        discard_models(run_path, saved_step(run_path) + 1)
 
 
 def _nearest(scores: Mapping[str, float]) -> str:

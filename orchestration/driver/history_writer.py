@@ -18,6 +18,9 @@ from ..guard.selection import Candidates
 from ..records.model_history import discard_models, model_path, prune_models
 from .export_model import write_card, write_format
 
+_FURTHER_CHECKPOINTS = 3
+"""Beside those that it keeps, a run can hold a new checkpoint, one saved by the clock, and one in an upload."""
+
 
 class _Pending(NamedTuple):
     step: int
@@ -81,7 +84,9 @@ class HistoryWriter:
         def find_best(steps: Iterable[int]) -> int | None:
             return Candidates.of_run(self._run_path, config).best_of(steps)
 
-        prune_models(self._run_path, 1e9 * config.checkpoint.max_models_gb, find_best)
+        section = config.checkpoint
+        num_checkpoints = section.keep + section.keep_best + _FURTHER_CHECKPOINTS
+        prune_models(self._run_path, 1e9 * section.max_models_gb, find_best, num_checkpoints)
 
     def _write_format(self, staged: Path, config: RunConfig) -> None:
         for name, content in self._format.items():

@@ -220,7 +220,14 @@ class Checkpoints:
         with _removed_on_failure(made.staging_path):
             if self._learner is not None and made.saving is not None:
                 self._learner.finish_save(made.saving)
+        try:
             self._before_completion(made.state.step)
+        finally:  # A model that cannot be written must not cost the checkpoint.
+            self._publish(made)
+
+    def _publish(self, made: _PendingCheckpoint) -> None:
+        """Make a checkpoint whose files are written the latest one."""
+        with _removed_on_failure(made.staging_path):
             hashes = {
                 name: hash_file(made.staging_path / name) for name in HASHED if (made.staging_path / name).exists()
             }

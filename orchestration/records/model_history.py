@@ -23,8 +23,8 @@ def model_steps(run: Path) -> list[int]:
     return sorted(int(number) for number in numbers if number.isdecimal())
 
 
-def copy_model(source: Path, target: Path) -> None:
-    """Copy a model's folder. The two share their weight files, if the file system allows that."""
+def link_model(source: Path, target: Path) -> None:
+    """Copy a model's folder within its run. The two share their weight files, if the file system allows that."""
     shutil.copytree(source, target, copy_function=_link_weights)
 
 
@@ -47,13 +47,17 @@ def discard_models(run: Path, first_step: int) -> None:
         shutil.rmtree(leftover, ignore_errors=True)
 
 
-def prune_models(run: Path, max_bytes: float, find_best: Callable[[Iterable[int]], int | None]) -> None:
+def prune_models(
+    run: Path, max_bytes: float, find_best: Callable[[Iterable[int]], int | None], num_checkpoints: int = 0
+) -> None:
     """Delete the oldest models until the rest fit in `max_bytes`. The newest and the best one always remain.
 
-    `find_best` returns the best of some steps, or None if none has a score.
+    `find_best` returns the best of some steps, or None if none has a score. Models also yield the disk to the next
+    model and to the run's checkpoints, of which it holds up to `num_checkpoints` at once.
     """
     sizes = {step: _num_bytes(model_path(run, step)) for step in model_steps(run)}
-    excess = sum(sizes.values()) - max_bytes
+    needed = max(sizes.values(), default=0) + _coming_checkpoint_bytes(run, num_checkpoints)
+    excess = max(sum(sizes.values()) - max_bytes, needed - shutil.disk_usage(run).free)
     if excess <= 0:
         return
     kept = {max(sizes), find_best(sizes)}
@@ -62,6 +66,11 @@ def prune_models(run: Path, max_bytes: float, find_best: Callable[[Iterable[int]
             with cleaning_up(model_path(run, step)):
                 remove_directory(model_path(run, step))
             excess -= sizes[step]
+
+
+def _coming_checkpoint_bytes(run: Path, num_checkpoints: int) -> int:
+    sizes = list(map(_num_bytes, run.glob("checkpoints/step-*")))
+    return max(sizes, default=0) * max(1, num_checkpoints - len(sizes))
 
 
 def _num_bytes(folder: Path) -> int:

@@ -32,7 +32,7 @@ COMMAND_GROUPS = {
         "top": ("top:top", "Watch a run live: samplers, learner, last metrics, alarms."),
         "report": ("runs:report", "Write a run's HTML report and print its summary."),
         "eval": ("models:evaluate", "Evaluate a model: avg@n, maj@n, pass@k with 95% intervals."),
-        "export": ("runs:export", "Write a checkpoint of a run as a Hugging Face directory."),
+        "export": ("runs:export", "Write a model of a run as a Hugging Face directory."),
     },
     "Run jobs on a cluster": {
         "submit": ("submit:submit", "Submit a run as a Ray job that restarts if its driver dies."),

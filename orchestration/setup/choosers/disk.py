@@ -10,11 +10,12 @@ from .draft import Draft
 _SAVINGS = (
     ("checkpoint.max_models_gb", 0.0, "the disk has space only for the best and the last model"),
     ("checkpoint.keep", 1, "the disk has no space for more checkpoints"),
+    ("checkpoint.every_minutes", 0.0, "the disk has no space for checkpoints between the scheduled ones"),
 )
 
 
 def choose_kept_checkpoints(draft: Draft) -> None:
-    """Keep fewer models, and then only one recent checkpoint, if the disk has no space for more."""
+    """Keep fewer models, then one recent checkpoint, and then none by the clock, if the disk has no space for more."""
     if draft.machine.described or not draft.with_learner:
         return
     for setting, value, reason in _SAVINGS:

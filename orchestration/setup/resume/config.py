@@ -32,6 +32,7 @@ from ...monitoring.account import read_account
 from ...records.checkpoint import latest_checkpoint, latest_name
 from ...records.code_record import code_changes
 from ...records.fork_record import CHECKPOINT_PATH
+from ...records.model_history import model_steps
 from ...records.remote_fetch import fetch_run
 from ...records.run_config import saved_settings, stored_config, with_records
 from ...records.run_dir import original_of, read_info, resolve_run
@@ -210,6 +211,11 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch
     if stretch is None or not stretch.has_other_data:
         check_same_prompts(path, new, prompts_hash)
     found = latest_checkpoint(path)
+    if found is None and read_info(path).final_step and model_steps(path):
+        raise ConfigError(
+            f"Run {path} has finished, but has no checkpoint. A resume would train from the base model and replace "
+            "models/. Restore checkpoints/, or start a new run."
+        )
     if has_used_its_hours(path, new):
         hours = read_account(path).total_seconds / 3600
         raise ConfigError(

@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 
+from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError, Interrupted, RankFailure, StorageError
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.records.checkpoint import (
+    Checkpoints,
     checkpoint_of_step,
     checkpoint_steps,
     latest_checkpoint,
@@ -229,3 +231,14 @@ def test_checkpoint_is_ranked_by_scores_that_arrive_after_its_save(tmp_path: Pat
     assert checkpoint_steps(tmp_path) == [2]
     save(made, 3)
     assert checkpoint_steps(tmp_path) == [2, 3]
+
+
+def test_checkpoint_is_published_even_if_an_earlier_model_cannot_be_written(tmp_path):
+    def fail(step):
+        raise StorageError("The disk is full.")
+
+    made = Checkpoints(tmp_path, CheckpointSection(), None, fail)
+    made.save(state(2), {}, {})
+    with pytest.raises(StorageError):
+        made.finish_pending()
+    assert latest_checkpoint(tmp_path)[1] == state(2)
