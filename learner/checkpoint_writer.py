@@ -1,5 +1,7 @@
 """Copies a rank's checkpoint to host memory, so that training can continue while the files are written.
 
+The copy itself runs beside the next generation. The rank waits for it only before it changes or moves a saved tensor.
+
 DeepSpeed's decoupled checkpoint engine does not serve here. It needs a compiled extension, and it reads the live
 tensors, which a colocated rank may move off the GPU before the write ends.
 """
@@ -47,21 +49,31 @@ class CheckpointWriter:
         self._budget_bytes = budget_bytes
         self._memory = memory or HostMemory()
         self._hashes: dict[Path, str] = {}
+        self._uncopied: dict[Path, _SplitState] = {}
         self._copies: dict[Path, Any] = {}
+        self._copying = threading.Lock()
         self._writing = threading.Lock()
         self.copied_bytes = 0
 
     def save(self, state_dict: Any, path: str | Path) -> None:
-        """Copy a file's content for `finish` to write. If the copy would exceed the budget, write the file now."""
+        """Note a file's content for `copy_tensors`. If the copy would exceed the budget, write the file now."""
         state = _SplitState(state_dict)
         if self.copied_bytes + state.num_bytes > self._budget_bytes:
             self._hashes[Path(path)] = _write(state_dict, Path(path))
         else:
-            self._copies[Path(path)] = state.copy_to(self._memory)
+            self._uncopied[Path(path)] = state
             self.copied_bytes += state.num_bytes
+
+    def copy_tensors(self) -> None:
+        """Copy the saved tensors, or wait for the thread that does. They must not change before this returns."""
+        with self._copying:
+            for path in list(self._uncopied):
+                self._copies[path] = self._uncopied[path].copy_to(self._memory)
+                del self._uncopied[path]
 
     def finish(self) -> dict[Path, str]:
         """Write and release the copies, flush all files to disk, and return their hashes. Any thread may call this."""
+        self.copy_tensors()
         with self._writing:
             for path in list(self._copies):
                 self._hashes[path] = _write(self._copies[path], path)
@@ -109,7 +121,7 @@ class _SplitState(pickle.Pickler):
     def persistent_id(self, value: Any) -> int | None:
         if not isinstance(value, Tensor):
             return None
-        self._tensors.append(value)
+        self._tensors.append(value.detach())  # This keeps the storage, even if `value.data` is replaced later.
         return len(self._tensors) - 1
 
     def copy_to(self, memory: HostMemory) -> Any:

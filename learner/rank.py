@@ -3,7 +3,7 @@
 The actor has four Ray concurrency groups, so that some calls can run while it trains:
 
 - The default group trains, sends weights, and saves and loads checkpoints.
-- The "storage" group writes and hashes the files of the last checkpoint.
+- The "storage" group copies, writes and hashes the files of the last checkpoint.
 - The "export" group writes the last exported model.
 - The "probe" group answers the driver's requests for progress.
 """
@@ -338,7 +338,13 @@ class Rank:
         trim_heap_if_short(self.settings.device)
         return sums
 
+    def _await_checkpoint_copy(self) -> None:
+        """Wait until the last checkpoint no longer reads this rank's tensors, so that they may change or move."""
+        if self._writer is not None:
+            self._writer.copy_tensors()
+
     def _step(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
+        self._await_checkpoint_copy()
         if self._offloader is not None:
             with self._updater.spans.span("restore"):
                 self._restore_offloaded()
@@ -382,6 +388,7 @@ class Rank:
         from .memory import CpuOffloader
 
         if offload:
+            self._await_checkpoint_copy()
             self._offloader = self._offloader or CpuOffloader()
             self._offloader.offload(self._models.idle())
         torch.cuda.empty_cache()
@@ -401,6 +408,7 @@ class Rank:
         from .memory import translate_out_of_memory
         from .model.policy import score_groups
 
+        self._await_checkpoint_copy()  # A forward pass may change a model's buffers.
         config = self.settings.config
         fetched = ray.get(list(groups), timeout=config.deadlines.learn_seconds)
         limit = micro_batch_tokens(config.learner, self.settings.device, config.data.max_prompt_tokens)
@@ -414,6 +422,7 @@ class Rank:
         from .fixed_text import score_text, text_tokens
         from .memory import translate_out_of_memory
 
+        self._await_checkpoint_copy()
         config = self.settings.config
         if not self._text_tokens:
             model = config.model
@@ -485,7 +494,7 @@ class Rank:
         return self._weights[of]
 
     def save(self, path: str, client_state: dict[str, Any]) -> tuple[dict[str, Any], int]:
-        """Capture this rank's shard of a checkpoint, which `write_saved` completes. This is a collective call.
+        """Begin this rank's shard of a checkpoint, which `write_saved` completes. This is a collective call.
 
         `client_state` is extra data from the driver. It is stored in the checkpoint, and `load` returns it.
 
@@ -523,7 +532,7 @@ class Rank:
         return description, self._writer.copied_bytes
 
     def write_saved(self, path: str) -> dict[str, str]:
-        """Write the files that `save` captured, and return their hashes. Training may run meanwhile."""
+        """Copy and write the files that `save` began, and return their hashes. Training may run meanwhile."""
         staged = staging_directory(Path(path))
         assert self._writer is not None, "`save` comes first."
         with weight_write_errors(staged):

@@ -99,7 +99,7 @@ class _PendingCheckpoint:
 class Checkpoints:
     """Saves a run's checkpoints, one at a time, and deletes old ones.
 
-    Training waits only while the learner ranks copy their state. The ranks write the files in the background.
+    The learner ranks copy their state and write the files in the background. Only the next update waits for the copy.
     `poll`, `finish_pending` or the next `save` then completes the checkpoint and points `checkpoints/latest` at it.
     """
 

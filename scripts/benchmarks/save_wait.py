@@ -1,7 +1,7 @@
 """Measure how long a save blocks a learner: `python -m scripts.benchmarks.save_wait MODEL`.
 
 One real rank makes a short update in float32, and then saves a model folder in bfloat16 and a checkpoint
-several times.
+several times. The checkpoint's copy blocks only if the next update comes before it has ended.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ def time_save(rank: Rank, root: Path) -> dict[str, float]:
     seconds = {
         "model_blocking_seconds": seconds_of(lambda: rank.begin_export(model)),
         "checkpoint_blocking_seconds": seconds_of(lambda: rank.save(checkpoint, {})),
+        "copy_before_update_seconds": seconds_of(rank._await_checkpoint_copy),
         "model_background_seconds": seconds_of(lambda: rank.finish_export(model)),
         "checkpoint_background_seconds": seconds_of(lambda: rank.write_saved(checkpoint)),
     }

@@ -19,9 +19,10 @@ def test_updates_during_the_write_do_not_reach_the_file(tmp_path):
     writer.save({"weight": weight, "column": weight[:, 1], "inner": inner}, path)
     assert not path.exists() and writer.copied_bytes == weight.nbytes + inner.step.nbytes
 
-    weight.zero_()
-    inner.step += 1
     inner.groups[0]["lr"] = 0.2
+    inner.step.data = torch.tensor(4)
+    writer.copy_tensors()
+    weight.zero_()
     assert has_hash(path, writer.finish()[path])
 
     saved = torch.load(path, weights_only=False)
@@ -46,6 +47,7 @@ def test_later_checkpoints_reuse_the_memory_and_hold_their_own_values(tmp_path):
     for value in range(3):
         writer, path = CheckpointWriter(math.inf, memory), tmp_path / f"{value}.pt"
         writer.save(torch.full((5000 - value,), value), path)
+        writer.copy_tensors()
         addresses.add(writer._copies[path].data_ptr())
         digest = writer.finish()[path]
         assert torch.load(path).tolist() == [value] * (5000 - value)
