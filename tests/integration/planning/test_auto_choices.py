@@ -308,7 +308,7 @@ def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
     file.write_text("run: {dir: unused}")
     first = check_run(file, words)
     stored = changed(first.config, {"learner.max_update_kl": 0.5, "learner.skip.zero_gradient": False})
-    RunDir.create(stored, first.checked.prompts_hash).close()
+    RunDir.create(stored, first.checked.prompts_hash, first.authorship).close()
     for source in (file, DEFAULTS, load_config(file, words)):
         assert resolve(source, resume=stored.run_path).config.model_dump() == stored.model_dump()
     todays = first.config.learner.max_update_kl

@@ -243,7 +243,7 @@ def test_summary_warns_if_one_answer_wins_everywhere_from_the_start(tmp_path: Pa
 
 
 def test_directory_that_is_not_a_run_raises_data_error(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"config\.yaml"):
+    with pytest.raises(DataError, match=r"settings\.jsonl"):
         write_report(tmp_path)
 
 

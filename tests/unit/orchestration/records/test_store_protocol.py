@@ -405,8 +405,7 @@ def test_copy_whose_first_resume_failed_does_not_take_the_store(tmp_path, monkey
     with monkeypatch.context() as patch, suppress(StorageError):
         patch.setattr("quorum.orchestration.records.run_dir.record_code", fill_disk)
         Driver.resume(trial)
-    with pytest.raises(NotTheOwner):
-        Driver.resume(trial)
+    assert not Driver.resume(trial).stop().url
 
 
 @pytest.mark.parametrize("late", ["metrics.jsonl", *others("run.json", "checkpoints/latest", "copied.json")])
