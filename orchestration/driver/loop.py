@@ -356,7 +356,7 @@ class TrainingLoop:
     def _save_before_evaluation(self) -> None:
         """Capture the model, and the run's last checkpoint, so that they are written during the evaluation."""
         step, actions = self.state.step, self.config.guard.actions
-        if step or self.config.selects_model:  # Otherwise nobody needs a copy of the base model.
+        if step or self.config.selects_model:  # Only the selection can export the base model.
             self._add_model()
         # The new checkpoint can replace an older one, which the guard may still need after this evaluation.
         needs_older = "rollback" in actions or ("stop" in actions and not self.config.selects_model)

@@ -43,9 +43,9 @@ class DiskNeed:
     """The size of one checkpoint."""
     export: float = 0.0
     num_checkpoints: int = 0
-    """The most checkpoints that are on the disk at once, without those that another run shares."""
+    """The most checkpoints that are on the disk at a time, without those that another run shares."""
     num_models: int = 0
-    """The most folders that the run adds to `models/` at once. `model/` shares the weights of one of them."""
+    """The most folders that the run adds to `models/` at a time. `model/` shares the weights of one of them."""
     num_stored: int = 0
     """The number of checkpoints that a resumed run already has."""
     inherited: float = 0.0
@@ -263,8 +263,8 @@ def disk_lines(config: RunConfig, model: ModelFacts, num_evaluation_prompts: int
     free = f"{free_bytes(config.run_path) / GB:.1f} GB free in {nearest_folder(config.run_path.absolute())}"
     lines = [f"up to {format_size(need.total)} in all, with up to {format_size(need.groups)} of completions; {free}"]
     if need.num_checkpoints:
-        lines.append(f"checkpoints of {format_size(need.checkpoint)}, up to {need.num_checkpoints} at once")
-        lines.append(f"models of {format_size(need.export)}, up to {need.num_models} at once")
+        lines.append(f"checkpoints of {format_size(need.checkpoint)}, up to {need.num_checkpoints} at a time")
+        lines.append(f"models of {format_size(need.export)}, up to {need.num_models} at a time")
     if need.routes:
         per_step, on_disk = map(format_size, route_bytes(config, read_shape(config.model)))
         lines.append(f"routes of up to {per_step} per step, {on_disk} between checkpoints")

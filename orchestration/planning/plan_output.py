@@ -94,8 +94,8 @@ def _disk(plan: Estimate) -> Iterator[str]:
     need = _disk_need(plan)
     yield "disk of the run directory"
     if need.num_checkpoints:
-        yield _size("a checkpoint on disk", need.checkpoint, f"up to {need.num_checkpoints} on disk at once")
-        yield _size("exported model", need.export, f"up to {need.num_models} on disk at once")
+        yield _size("a checkpoint on disk", need.checkpoint, f"up to {need.num_checkpoints} on disk at a time")
+        yield _size("exported model", need.export, f"up to {need.num_models} on disk at a time")
     yield _size("completions, at most", need.groups, "if all reach the length limit")
     if need.routes:
         yield _size("routes on disk, at most", need.routes, "deleted after each checkpoint")

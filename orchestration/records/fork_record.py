@@ -69,7 +69,7 @@ def read_fork(run_path: Path) -> ForkRecord | None:
 
 
 def is_unstarted_fork(run_path: Path) -> bool:
-    """Return whether the run is a fork that has made no attempt of its own."""
+    """Return whether the run is a fork that has not started yet."""
     fork = read_fork(run_path)
     return fork is not None and fork.incarnation == read_info(run_path).incarnation
 

@@ -53,7 +53,7 @@ def prune_models(
     """Delete the oldest models until the rest fit in `max_bytes`. The newest and the best one always remain.
 
     `find_best` returns the best of some steps, or None if none has a score. Models also yield the disk to the next
-    model and to the run's checkpoints, of which it holds up to `num_checkpoints` at once.
+    model and to the run's checkpoints, of which it holds up to `num_checkpoints` at a time.
     """
     sizes = {step: _num_bytes(model_path(run, step)) for step in model_steps(run)}
     needed = max(sizes.values(), default=0) + _coming_checkpoint_bytes(run, num_checkpoints)

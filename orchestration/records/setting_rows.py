@@ -24,7 +24,7 @@ FACTS = (FILE, GPUS, STRETCH)
 
 
 class Origin(NamedTuple):
-    """Who has set a value, and why or where."""
+    """The author of a value, with the reason or the place in which the user set it."""
 
     author: Author
     reason: str = ""

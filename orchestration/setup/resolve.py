@@ -128,7 +128,7 @@ class ResolvedRun:
     has_read_prompts: bool = True
     """Whether the prompts could be rendered. If not, the choices assume a model that does not think."""
     authorship: Authorship | None = None
-    """Who has set each setting, apart from `choices`. None after an error."""
+    """The author of each setting that is not in `choices`. It is None after an error."""
     progress: Progress = field(default_factory=Progress)
     has_other_data: bool = False
     """Whether the run is a fork that takes other training prompts."""

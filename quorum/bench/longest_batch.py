@@ -25,7 +25,7 @@ def synthetic_batch(
 ) -> TrainingBatch:
     """Return a step's batch whose first update has completions of `length` tokens in full micro-batches.
 
-    The tokens are drawn from `tokens`. All other completions have one token, because they would only add time.
+    The tokens are sampled from `tokens`. All other completions have one token, because they would only add time.
     """
     section = config.learner
     budget = micro_batch_tokens(section, device, prompt_length)

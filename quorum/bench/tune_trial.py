@@ -39,7 +39,7 @@ class TrialRequest:
     steps: int
     warm_up: int
     provisional: Sequence[Choice] = ()
-    """With such limits, the trial only runs the pilot, and returns the completion limit under its setting's name."""
+    """The trial only runs the pilot if this is set. It returns the completion limit under its setting's name."""
 
 
 def run_trial(request: TrialRequest, seconds: float) -> Timing:

@@ -103,7 +103,7 @@ def test_lora_run_needs_space_for_its_adapters_and_its_merged_export(tmp_path, f
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
     learner = {"zero_stage": 2, "num_ranks": 8, "precision": "bfloat16", "lora": {"rank": 16}}
     config = config_of(tmp_path, learner=learner, model={"path": str(tmp_path)})
-    assert disk_lines(config, SEVEN)[1] == "checkpoints of 565.2 MB, up to 5 at once"
+    assert disk_lines(config, SEVEN)[1] == "checkpoints of 565.2 MB, up to 5 at a time"
     free["gb"] = 50
     assert check_disk_space(config, SEVEN) == []
     free["gb"] = 10
